@@ -274,26 +274,45 @@ class View:
 
 
 def find_corruption(cursor: sqlite3.Cursor) -> str:
-    """Check the pages and the stored tables of a database, and return the first finding, or "".
+    """Check the structure of a database, and return the first finding about its pages, or "".
 
-    From version 3.44, SQLite also checks virtual tables. Those findings do not count: commands can make a
-    full-text index inconsistent on every member, and the members must still be able to exchange snapshots.
+    SQLite also checks constraints, generated columns and, from version 3.44, virtual tables. Their findings
+    and errors do not count: they depend on SQLite's version and on the application's functions, and commands
+    can cause them on every member. The members must still be able to exchange snapshots.
+
+    Raises:
+        sqlite3.Error: A page or a row cannot be read, or the schema needs an undefined function or collation.
     """
-
-    def check(argument: str) -> str:
-        verdict = cursor.execute(f"PRAGMA main.quick_check({argument})").fetchone()[0]
-        return "" if verdict == "ok" else " ".join(verdict.split())
-
+    [(was_ignoring,)] = cursor.execute("PRAGMA ignore_check_constraints").fetchall()
+    cursor.execute("PRAGMA ignore_check_constraints = ON")
     try:
-        finding = check("1")
-        if not finding or finding.startswith(PAGE_FINDING):
-            return finding
-    except sqlite3.Error as error:
-        if is_machine_error(error):
-            raise
-    # An error or a finding that does not come from a virtual table occurs again.
+        with suppress(sqlite3.Error):
+            [(verdict,)] = cursor.execute("PRAGMA main.quick_check(1)").fetchall()
+            if verdict == "ok" or verdict.startswith(PAGE_FINDING):
+                return _page_finding(verdict)
+        return _check_stored_tables(cursor)
+    finally:
+        cursor.execute(f"PRAGMA ignore_check_constraints = {was_ignoring}")
+
+
+def _check_stored_tables(cursor: sqlite3.Cursor) -> str:
+    """Check one table at a time, which omits the virtual tables and continues after an expression's error."""
     tables = cursor.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0").fetchall()
-    return next(filter(None, (check(quote(name)) for (name,) in tables)), "")
+    for (name,) in [("sqlite_master",), *tables]:  # The first one includes the free pages.
+        check = f"PRAGMA main.quick_check({quote(name)})"
+        # A check that does not compile must not count as passed.
+        cursor.execute(f"EXPLAIN {check}").fetchall()
+        try:
+            if finding := _page_finding(cursor.execute(check).fetchall()[0][0]):
+                return finding
+        except sqlite3.Error as error:
+            if is_machine_error(error):
+                raise
+    return ""
+
+
+def _page_finding(verdict: str) -> str:
+    return " ".join(verdict.split()) if verdict.startswith(PAGE_FINDING) else ""
 
 
 def _adopt_wal(descriptors: ExitStack, path: Path) -> None:
@@ -327,10 +346,9 @@ def _check_configured(writer: Writer) -> None:
             "SqliteFSM.configure() must not change the database, because it runs for every connection and is "
             "not replicated. Move the statement to the schema or to a command"
         )
-    if not writer.run(
-        "SELECT 1 FROM pragma_journal_mode, pragma_locking_mode "
-        "WHERE journal_mode = 'wal' AND locking_mode = 'normal'"
-    ):
+    with writer.trusted() as cursor:
+        modes = [cursor.execute(f"PRAGMA {name}").fetchone()[0] for name in ("journal_mode", "locking_mode")]
+    if modes != ["wal", "normal"]:
         raise ConfigError(
             "SqliteFSM.configure() must not change journal_mode or locking_mode, because readers and "
             "snapshots need a shared write-ahead log. Remove the PRAGMA"
