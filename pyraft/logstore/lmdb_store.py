@@ -317,11 +317,8 @@ class LMDBStore(LogStore, StableStore):
                     raise CorruptStoreError("it has no record of its journal")
                 journal = self._make_journal()
             identity, epoch = journal
-            if sync or not directory.is_complete:
-                # A process that was killed during a commit may have left data that is visible but not yet
-                # durable.
-                environment.env.sync(True)
             if not directory.is_complete:
+                environment.env.sync(True)
                 directory.complete(identity)
             directory.check_journal(identity)
             self._journal = Journal(directory.journal_file, identity, epoch, sync)

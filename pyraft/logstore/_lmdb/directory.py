@@ -218,6 +218,7 @@ class CustomDirectory(StoreDirectory):
                 "log_store and stable_store. To change stores, let the server rejoin with an empty directory"
             )
         self._check_identity(self._identity, server_id)
+        sync_directory(self.path)  # A killed process may have left the identity file's name unsynced.
         self.store_id = self._identity.get("store_id")
 
     def bind(self, store_id: str) -> None:

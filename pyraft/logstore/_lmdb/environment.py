@@ -24,10 +24,11 @@ from weakref import WeakSet
 import lmdb
 
 from ...errors import ConfigError, CorruptStoreError, ForkedProcessError, StorageError, StoreFullError
+from ...runtime.fs import adopt_file
 from ...runtime.process import ForkGuard
 from .directory import StoreDirectory
 from .errors import corrupt, read_error, write_error
-from .verify import CORRUPT
+from .verify import CORRUPT, meta_bytes
 
 MIN_MAP_SIZE = 16 * mmap.PAGESIZE
 
@@ -90,6 +91,10 @@ class Environment:
         self.unwritable: str | None = None
         self.unreadable: str | None = None
         self.has_lost_files = False
+        if sync and directory.has_data_file:
+            # Only a meta page can be in use without being durable: LMDB syncs the other pages before it.
+            with self._file.open("r+b") as file:
+                adopt_file(file.fileno(), meta_bytes(self._file))
         # Create new stores in the 0.9 format, which every LMDB tool can read. Existing stores keep their
         # format.
         open_environment = lmdb.open if directory.has_data_file else partial(lmdb.open, lib_version=0)

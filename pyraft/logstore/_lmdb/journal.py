@@ -6,7 +6,7 @@ single commit both adds the entries to LMDB and invalidates the records. The jou
 and its space is reused. A power failure at any point can neither lose a record nor apply it twice.
 
 The file consists of 4 KiB blocks. The first block is a header that never changes. Each record starts at a
-block boundary, so no write, torn or not, touches a block that holds a valid acknowledged record. Blocks
+block boundary, so no append, torn or not, touches a block that holds a valid acknowledged record. Blocks
 consist of 512-byte sectors:
 
     content (500 bytes), CRC-32 (4), tag (8)
@@ -21,8 +21,8 @@ A new file is filled with blank sectors rather than zeros, because a disk that l
 and any other invalid sector are treated as corruption of acknowledged data, and the journal is rejected. The
 one undetectable case is a journal replaced with an earlier copy from the same epoch.
 
-Like LMDB, the journal assumes that the disk writes each sector atomically. If memory pages are larger than 4
-KiB, the kernel may rewrite neighboring records with the same bytes, and the same assumption protects them.
+Like LMDB, the journal assumes that the disk writes each sector atomically. That protects the records that
+are rewritten with the same bytes: at startup, and by the kernel if memory pages are larger than 4 KiB.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from ...errors import CorruptStoreError
-from ...runtime.fs import sync_file, write_durably
+from ...runtime.fs import adopt_file, sync_file, write_durably
 
 BLOCK = 4096
 SECTOR = 512
@@ -66,7 +66,6 @@ class _ScanResult(NamedTuple):
     """The records of one epoch that were found in the file."""
 
     records: list[bytes]
-    last: int  # The offset of the last record.
     end: int  # The offset for the next record.
     torn: int  # The number of bytes after ``end`` that a torn record touched.
 
@@ -108,6 +107,8 @@ class Journal:
                 "lost; the directory may have been copied incompletely"
             ) from None
         try:
+            if sync:  # The last record, or the erasure of a torn one, may be visible but not durable.
+                adopt_file(self._fd, FILE_BYTES)
             content = os.pread(self._fd, FILE_BYTES + 1, 0)
             _check_header(content, identity)
             scan = _read(content, identity, epoch)
@@ -117,12 +118,6 @@ class Journal:
             # Erase the torn record, or its sectors could complete a later torn record with the same tag.
             if scan.torn:
                 self._write(self._blank * (scan.torn // SECTOR), scan.end)
-            if sync and scan.records:
-                # The previous process may have been killed while writing the last record, or its fsync may
-                # have failed, leaving the record visible but not durable. Rewrite the record instead of only
-                # calling fsync: after a failed fsync, the kernel marks the pages clean, so another fsync
-                # would succeed without writing anything.
-                self._write(content[scan.last : scan.end], scan.last)
         except BaseException:
             self.close()
             raise
@@ -234,13 +229,13 @@ def _read(content: bytes, identity: int, epoch: int) -> _ScanResult:
     """
     file = _Sectors(content, identity)
     records: list[bytes] = []
-    last = offset = BLOCK
+    offset = BLOCK
     while offset < len(content):
         record = _read_record(file, offset // SECTOR, _tag(epoch, len(records)))
         if record is None:
             break
         records.append(record)
-        last, offset = offset, offset + _size_on_disk(len(record))
+        offset += _size_on_disk(len(record))
     expected, next_epoch = _tag(epoch, len(records)), _tag(epoch + 1, 0)
     later_sectors = range(offset // SECTOR, len(content) // SECTOR)
     if any(file.is_intact(sector) for sector in later_sectors if file.tags[sector] > expected):
@@ -252,7 +247,7 @@ def _read(content: bytes, identity: int, epoch: int) -> _ScanResult:
         raise JournalCorruptError(f"record {len(records)} is corrupt, but later records exist")
     torn_sectors = [sector for sector in later_sectors if file.tags[sector] == expected]
     torn = -(-(torn_sectors[-1] + 1) * SECTOR // BLOCK) * BLOCK - offset if torn_sectors else 0
-    return _ScanResult(records, last, offset, torn)
+    return _ScanResult(records, offset, torn)
 
 
 class _Sectors:

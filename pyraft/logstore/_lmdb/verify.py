@@ -76,6 +76,12 @@ def check_data_file(path: Path, may_repair: bool = True) -> None:
         os.truncate(path, needed)
 
 
+def meta_bytes(path: Path) -> int:
+    """Return the size of the two meta pages, with which the file at ``path`` starts."""
+    with path.open("rb") as file:
+        return 2 * _read_meta(path, file, 0).page_bytes
+
+
 def _verify_pages(path: Path) -> list[str]:
     """Return the problems found in the pages that are in use. Reads the file without mapping it."""
     try:

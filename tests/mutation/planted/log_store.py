@@ -8,6 +8,7 @@ LOG_STORE = Suite(
     "stored entries survive a crash or a power failure, and corruption is reported",
     (
         "tests/unit/logstore/test_journal.py",
+        "tests/unit/runtime/test_failed_syncs.py",
         "tests/integration/storage/test_lmdb_store.py",
         "tests/integration/storage/test_lmdb_store_model.py",
         "tests/unit/logstore/test_stores.py",
@@ -28,8 +29,8 @@ LOG_STORE = Suite(
         (
             "last-record-not-rewritten",
             "logstore/_lmdb/journal.py",
-            "if sync and scan.records:",
-            "if False:",
+            "adopt_file(self._fd, FILE_BYTES)",
+            "sync_file(self._fd)",
         ),
         (
             "wrong-last-record-offset",
