@@ -1449,41 +1449,6 @@ def test_format_1_store_with_full_map_gains_journal(path):
         store.close()
 
 
-def test_writes_of_previous_process_are_synced_before_use(path, monkeypatch):
-    store = LMDBStore(path)
-    store.store_logs(entries(1, 3))
-    store.store_logs(entries(4, 6))
-    store._journal.close()
-    store._environment.env.close()
-    store._directory.release()
-    steps = []
-
-    class Environment:
-        def __init__(self, *args, **options):
-            self._environment = lmdb.Environment(*args, **options)
-
-        def sync(self, force):
-            steps.append(f"data.mdb synced {force}")
-            self._environment.sync(force)
-
-        def __getattr__(self, name):
-            return getattr(self._environment, name)
-
-    def pwrite(fd, data, at, original=os.pwrite):
-        if "journal" in os.readlink(f"/proc/self/fd/{fd}"):
-            assert data == (path / "pyraft.journal").read_bytes()[at : at + len(data)]
-            steps.append(f"journal written again at {at}")
-        return original(fd, data, at)
-
-    monkeypatch.setattr(lmdb, "open", Environment)
-    monkeypatch.setattr(os, "pwrite", pwrite)
-    store = LMDBStore(path)
-    assert steps == ["data.mdb synced True", "journal written again at 8192"]
-    assert store.last_index() == 6
-    monkeypatch.undo()
-    store.close()
-
-
 def test_journal_without_database_is_not_treated_as_empty_store(filled):
     (filled / "data.mdb").unlink()
     (filled / "pyraft.identity").unlink()

@@ -33,10 +33,10 @@ LOG_STORE = Suite(
             "sync_file(self._fd)",
         ),
         (
-            "wrong-last-record-offset",
+            "journal-partly-rewritten",
             "logstore/_lmdb/journal.py",
-            "        last, offset = offset, offset + _size",
-            "        last, offset = last, offset + _size",
+            "adopt_file(self._fd, FILE_BYTES)",
+            "adopt_file(self._fd, BLOCK)",
         ),
         (
             "newer-epoch-not-reported",
@@ -154,9 +154,9 @@ LOG_STORE = Suite(
         ),
         (
             "database-not-synced-at-startup",
-            "logstore/lmdb_store.py",
-            "if sync or not directory.is_complete:",
-            "if not directory.is_complete:",
+            "logstore/_lmdb/environment.py",
+            "if sync and directory.has_data_file:",
+            "if False:",
         ),
         (
             "record-block-index-not-checked",

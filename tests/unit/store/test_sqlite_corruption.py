@@ -1,5 +1,7 @@
 """A restore accepts every database that commands can produce, and rejects the same database with a bad page."""
 
+# ruff: noqa: S608  (the commands are SQL text)
+
 from __future__ import annotations
 
 import io
