@@ -351,6 +351,10 @@ class _Files:
         try:
             sync_directory(directory)
             if not self._is_substitute:
+                found = filter(None, map(_FILE.fullmatch, os.listdir(directory)))
+                if any(int(match[2]) < self._number for match in found):
+                    # After a failed sync, the CURRENT on the disk may still name that older database.
+                    self._point_to(self.current)
                 self._remove_unused()
         except BaseException:
             self.current.close()

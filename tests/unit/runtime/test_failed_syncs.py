@@ -167,3 +167,15 @@ def test_replaced_file_is_kept_if_the_sync_of_its_name_fails(tmp_path):
     with failing_sync(tmp_path):
         fs.write_durably(tmp_path / "file", b"new")
     assert (tmp_path / "file").read_bytes() == b"new"
+
+
+def test_current_is_written_again_before_the_older_database_is_deleted(tmp_path, rows):
+    rows.close()
+    shutil.copy(tmp_path / DATABASE, tmp_path / "state-2.sqlite")
+    (tmp_path / "CURRENT").write_text("state-2.sqlite\n")
+    (tmp_path / "CURRENT.tmp").touch()
+    with failing_sync(tmp_path / "CURRENT.tmp"):
+        rows.open(str(tmp_path))
+    assert (tmp_path / DATABASE).exists()
+    rows.open(str(tmp_path))
+    assert not (tmp_path / DATABASE).exists()
