@@ -14,16 +14,16 @@ from ..configuration import Configuration, decode_configuration
 from ..core.apply.disk_fsm import DiskFsm, StatePosition
 from ..core.rules.election import START_OF_LOG, HardState, LogPosition
 from ..core.snapshot.disk_startup import open_disk_state
-from ..core.snapshot.startup import snapshot_position
+from ..core.snapshot.startup import listing_errors, snapshot_position
 from ..core.state.checkpoint import load_checkpoint
 from ..core.state.node_state import load_hard_state
-from ..errors import ConfigError, CorruptStoreError, StorageError
+from ..errors import ConfigError, CorruptStoreError, RaftError
 from ..log import Log
 from ..logstore.base import StableStore
 from ..logstore.offline import StoppedStore
 from ..recovery import STATE_FOLDER, DiscardingFSM
 from ..runtime import ThreadRuntime
-from ..runtime.fs import disk_errors
+from ..runtime.fs import disk_errors, is_io_error
 from ..snapshots import FileSnapshotStore, InmemSnapshotStore
 from ..snapshots.base import SnapshotMeta, SnapshotStore
 from ..snapshots.file_store import FOLDER
@@ -55,6 +55,15 @@ class StoppedServer:
     checkpoint: SnapshotMeta | None = None
 
 
+def exit_error(error: RaftError, suffix: str = "") -> ExitError:
+    """Return the exit for an error. Only data that was read and found to be wrong counts as corrupt."""
+    if isinstance(error, CorruptStoreError) and not is_io_error(error):
+        code = CORRUPT
+    else:
+        code = USAGE if isinstance(error, ConfigError) else NEGATIVE
+    return ExitError(code, printable(f"{error}{suffix}"))
+
+
 def open_stopped(directory: str) -> StoppedStore:
     """Open the log store in ``directory`` for reading.
 
@@ -63,12 +72,8 @@ def open_stopped(directory: str) -> StoppedStore:
     """
     try:
         return StoppedStore(directory)
-    except CorruptStoreError as error:
-        raise ExitError(CORRUPT, printable(str(error))) from error
-    except ConfigError as error:
-        raise ExitError(USAGE, printable(str(error))) from error
-    except StorageError as error:
-        raise ExitError(NEGATIVE, printable(str(error))) from error
+    except RaftError as error:
+        raise exit_error(error) from error
 
 
 def read_state(store: StoppedStore) -> StoppedServer:
@@ -78,7 +83,7 @@ def read_state(store: StoppedStore) -> StoppedServer:
         StorageError: The state cannot be read.
     """
     assert store.directory is not None
-    has_snapshots = os.path.isdir(os.path.join(store.directory, FOLDER))
+    has_snapshots = os.path.lexists(os.path.join(store.directory, FOLDER))
     snapshots = (
         FileSnapshotStore(store.directory, RETAIN_ALL, read_only=True)
         if has_snapshots
@@ -118,13 +123,13 @@ def check_disk_state(state: StoppedServer, *, verify: bool) -> int | None:
 
     directory = Path(str(state.store.directory), STATE_FOLDER)
     with disk_errors(f"cannot read {directory}"):
-        is_empty = not directory.exists() or not any(directory.iterdir())
+        is_empty = not os.path.lexists(directory) or not any(directory.iterdir())
     metadata = {} if is_empty else read_stopped(directory, verify=verify)
     if metadata is None:
         return None
     runtime, store = ThreadRuntime(), state.store
     disk = _ReadOnlyDisk(runtime, _KnownMetadata(metadata), str(directory))
-    with without_logging():
+    with without_logging(), listing_errors(state.snapshots):
         open_disk_state(
             runtime,
             store.server_id or "",
@@ -202,8 +207,8 @@ def log(options: Namespace) -> int:
                     print_streaming(
                         f"{entry.index:>10}  {entry.term:>6}  {appended_time(entry) or '-':20}  {describe_entry(entry)}"
                     )
-        except CorruptStoreError as error:
-            raise ExitError(CORRUPT, printable(str(error))) from error
+        except RaftError as error:
+            raise exit_error(error) from error
     return SUCCESS
 
 

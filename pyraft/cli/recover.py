@@ -11,18 +11,17 @@ from datetime import UTC, datetime
 from ..config import Config
 from ..configuration import Configuration
 from ..configuration import Server as Member
-from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError
+from ..errors import ConfigError, RaftError, StorageError
 from ..log import LogType
 from ..logstore import LMDBStore
 from ..recovery import read_config_json, recover_cluster, recover_members
-from ..runtime.fs import is_io_error
 from ..snapshots import FileSnapshotStore
 from ..store import Sessions, Store, commands, extensions
 from ..store.formats import session_snapshot, store_snapshot
 from ..transport import InmemNetwork, InmemTransport
 from .entries import format_members
-from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
-from .offline import StoppedServer, check_disk_state, open_stopped, read_state
+from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
+from .offline import StoppedServer, check_disk_state, exit_error, open_stopped, read_state
 from .output import confirm, format_size, print_out, printable
 
 _READ_BYTES = 1 << 20
@@ -36,11 +35,9 @@ def recover(options: Namespace) -> int:
             state = read_state(store)
             uses_store = _uses_store(state)
             check_disk_state(state, verify=False)
-        except StorageError as error:
+        except RaftError as error:
             reassurance = "" if "Nothing was changed" in str(error) else " Nothing was changed"
-            raise ExitError(
-                NEGATIVE if is_io_error(error) else CORRUPT, printable(f"{error}{reassurance}")
-            ) from error
+            raise exit_error(error, reassurance) from error
         id = store.server_id
         if id is None:
             raise ExitError(
@@ -194,12 +191,8 @@ def _rewrite_configuration(directory: str, id: str, members: Configuration, uses
                 return
             fsm = Sessions(Store())
             recover_cluster(Config(local_id=id), fsm, store, store, snapshots, transport, members)
-    except CorruptStoreError as error:
-        raise ExitError(CORRUPT, printable(str(error))) from error
-    except ConfigError as error:
-        raise ExitError(USAGE, printable(str(error))) from error
     except RaftError as error:
-        raise ExitError(NEGATIVE, printable(str(error))) from error
+        raise exit_error(error) from error
 
 
 def _print_next_steps(id: str, members: Configuration, state: StoppedServer, uses_store: bool) -> None:

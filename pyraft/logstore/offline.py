@@ -19,17 +19,30 @@ from ..errors import REJOIN, CorruptStoreError, LogNotFoundError, StorageError
 from ..log import Log
 from ..runtime.fs import check_directory_path, disk_errors
 from ._lmdb.database import LogContent, read_entries, tail_blocks, with_tail
-from ._lmdb.directory import StoppedDirectory
+from ._lmdb.directory import CREATING, IDENTITY, JOURNAL, LOCK, StoppedDirectory
 from ._lmdb.journal import JournalCorruptError, read_records
 from ._lmdb.records import Block, log_key, read_block, read_stable, unpack_indexes
 from ._lmdb.verify import CORRUPT
 from .base import LogStore, StableStore
 
 
+class _Directory(StoppedDirectory):
+    """A stopped server's directory, in which a crash may have interrupted the creation of the store."""
+
+    def _inspect(self) -> None:
+        names = set(os.listdir(self.path)) if self.path.is_dir() else set()
+        is_only_locked = LOCK in names and names.isdisjoint((self.data_file.name, JOURNAL))
+        self.is_new = IDENTITY not in names and (CREATING in names or is_only_locked)
+        self.server_id = None
+        if not self.is_new:
+            super()._inspect()
+
+
 class StoppedStore(LogStore, StableStore):
     """A read-only view of a stopped server's store.
 
-    The server cannot start until the view is closed. The view is not thread-safe.
+    The server cannot start until the view is closed. The view is not thread-safe. A store whose creation was
+    interrupted is empty, as it is for the server.
 
     Attributes:
         server_id: The ID of the server that owns the store, or None if none was recorded.
@@ -45,10 +58,14 @@ class StoppedStore(LogStore, StableStore):
             CorruptStoreError: Files are missing, truncated or corrupt.
         """
         check_directory_path(path)
-        self._directory = StoppedDirectory(Path(path).absolute())
+        self._directory = _Directory(Path(path).absolute())
         self.directory = str(self._directory.path)
         self.server_id = self._directory.server_id
         self._env: lmdb.Environment | None = None
+        self._content = LogContent(0, 0, (), 0, (), 1, 0)
+        self.configurations = self._content.configurations
+        if self._directory.is_new:
+            return
         try:
             with self._errors(), disk_errors(f"cannot read {self._directory.data_file}"):
                 self._open()
@@ -135,12 +152,16 @@ class StoppedStore(LogStore, StableStore):
                 has_record = cursor.next()
 
     def get(self, key: bytes) -> bytes | None:
+        if self._directory.is_new:
+            return None
         with self._errors():
             record = self._txn.get(b"u" + key, db=self._stable)
             return None if record is None else read_stable(b"u" + key, record)
 
     def findings(self) -> Iterator[str]:
         """Read the entire store, and yield a description of each corrupt or missing part."""
+        if self._directory.is_new:
+            return
         expected, term = self._content.first, 0
         with self._errors():
             with self._txn.cursor(self._stable) as cursor:

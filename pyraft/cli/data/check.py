@@ -22,6 +22,7 @@ from ..offline import (
     RETAIN_ALL,
     StoppedServer,
     check_disk_state,
+    exit_error,
     open_stopped,
     read_state,
     without_logging,
@@ -41,10 +42,10 @@ def check(options: Namespace) -> int:
         fsm = None if options.fsm is None else create_fsm(options.fsm)
     try:
         opened = open_stopped(options.directory)
-    except ExitError as exit_error:
-        if exit_error.code != CORRUPT:
+    except ExitError as failure:
+        if failure.code != CORRUPT:
             raise
-        return _report_corruption(options, [str(exit_error)])
+        return _report_corruption(options, [str(failure)])
     with closing(opened) as store:
         findings = [*_caught(store.findings), *_snapshot_findings(store)]
         try:
@@ -55,8 +56,8 @@ def check(options: Namespace) -> int:
                 if not any(known in finding for known in findings)
             ]
             state_index = None if findings else check_disk_state(state, verify=True)
-        except StorageError as error:
-            findings.append(str(error))
+        except RaftError as error:
+            findings.append(_finding(error))
         if findings:
             return _report_corruption(options, findings)
         with redirect_stdout(sys.stderr):
@@ -70,10 +71,17 @@ def check(options: Namespace) -> int:
     return SUCCESS if code.difference is None else CORRUPT
 
 
+def _finding(error: RaftError) -> str:
+    """Describe corruption. Exit for any other error, because the data that it hides would appear to be lost."""
+    if (failure := exit_error(error)).code != CORRUPT:
+        raise failure from error
+    return str(error)
+
+
 def _snapshot_findings(store: StoppedStore) -> Iterator[str]:
-    if os.path.isdir(os.path.join(str(store.directory), FOLDER)):
+    if os.path.lexists(os.path.join(str(store.directory), FOLDER)):
         snapshots = FileSnapshotStore(str(store.directory), RETAIN_ALL, read_only=True)
-        yield from _caught(lambda: map(str, snapshots.findings()))
+        yield from _caught(lambda: map(_finding, snapshots.findings()))
 
 
 def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
@@ -81,7 +89,7 @@ def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
     try:
         yield from findings()
     except StorageError as error:
-        yield str(error)
+        yield _finding(error)
 
 
 def _startup_errors(state: StoppedServer) -> Iterator[str]:
@@ -90,7 +98,7 @@ def _startup_errors(state: StoppedServer) -> Iterator[str]:
         with without_logging():
             open_log(state.store.server_id or "", state.store, state.store, state.snapshots)
     except RaftError as error:
-        yield str(error)
+        yield _finding(error)
 
 
 def _report_corruption(options: Namespace, findings: list[str]) -> int:

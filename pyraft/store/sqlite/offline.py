@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from ...errors import CorruptStoreError, StorageError
-from .database import PAGE_FINDING, find_corruption
+from .database import _WAL_HEADER_BYTES, PAGE_FINDING, find_corruption
 from .fsm import _CURRENT, _FILE
 from .reader import read_only_uri
 from .writer import METADATA
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+_WAL_MAGIC = (0x377F0682, 0x377F0683)
+_PAGE_SIZES = [1 << bits for bits in range(9, 17)]
 _UNDEFINED = re.compile(
     r"no such collation sequence: (?P<collation>.+)|unknown function: (?P<function>.+)\(\)"
 )
@@ -22,8 +26,8 @@ _UNDEFINED = re.compile(
 def read_stopped(directory: Path, *, verify: bool) -> dict[bytes, bytes] | None:
     """Return the metadata that ``SqliteFSM.open`` would return, or None if it cannot be determined.
 
-    The result is None for the directory of another state machine, and for a write-ahead log without its
-    index, which SQLite reads only if it may create that file.
+    The result is None for the directory of another state machine, and for a database that SQLite must repair
+    before it can be read, if the temporary directory has no room for a copy.
 
     Args:
         verify: Whether to also check the structure of the entire database.
@@ -38,9 +42,11 @@ def read_stopped(directory: Path, *, verify: bool) -> dict[bytes, bytes] | None:
             return None
         if not _size(path):
             return {}
-        if not _size(Path(f"{path}-wal")):
-            return _read(path, "immutable=1", verify)
-        return _read(path, "readonly_shm=1", verify) if Path(f"{path}-shm").exists() else None
+        has_frames = _may_have_frames(Path(f"{path}-wal"))
+        if _size(Path(f"{path}-journal")) or (has_frames and not Path(f"{path}-shm").exists()):
+            return _read_copy(path, verify)
+        option = "readonly_shm=1" if has_frames else "immutable=1"
+        return _read(f"{read_only_uri(path.absolute())}&{option}", path, verify)
     except (OSError, sqlite3.Error) as error:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in _CORRUPT:
             raise CorruptStoreError(f"the database in {directory} is corrupt: {error}") from error
@@ -48,17 +54,39 @@ def read_stopped(directory: Path, *, verify: bool) -> dict[bytes, bytes] | None:
 
 
 def _find_database(directory: Path) -> Path | None:
-    if not any(_FILE.fullmatch(file.name) for file in directory.iterdir()):
-        return None
-    pointer = directory / _CURRENT
-    match = _FILE.fullmatch(pointer.read_text("latin-1").strip()) if pointer.exists() else None
-    if match is None:
+    pointer, names = directory / _CURRENT, [file.name for file in directory.iterdir()]
+    if _CURRENT in names and (match := _FILE.fullmatch(pointer.read_text("latin-1").strip())):
+        return directory / match[1]
+    if any(map(_FILE.fullmatch, names)):
         raise CorruptStoreError(f"{pointer}, which names the database file, is missing or corrupt")
-    return directory / match[1]
+    return None
 
 
-def _read(path: Path, option: str, verify: bool) -> dict[bytes, bytes]:
-    with closing(sqlite3.connect(f"{read_only_uri(path.absolute())}&{option}", uri=True)) as db:
+def _may_have_frames(wal: Path) -> bool:
+    """Return False for a write-ahead log that SQLite's recovery skips, as in ``walIndexRecover`` of wal.c.
+
+    A connection that cannot write the index takes such a log for a concurrent change, and retries until it fails.
+    """
+    if _size(wal) <= _WAL_HEADER_BYTES:
+        return False
+    with wal.open("rb") as file:
+        header = file.read(_WAL_HEADER_BYTES)
+    return int.from_bytes(header[:4]) in _WAL_MAGIC and int.from_bytes(header[8:12]) in _PAGE_SIZES
+
+
+def _read_copy(path: Path, verify: bool) -> dict[bytes, bytes] | None:
+    """Read a temporary copy, in which SQLite can roll back a journal or create the index of a write-ahead log."""
+    files = [file for end in ("", "-wal", "-journal") if _size(file := Path(f"{path}{end}"))]
+    with TemporaryDirectory(prefix="pyraft-check-") as copy:
+        if shutil.disk_usage(copy).free < 2 * sum(map(_size, files)):  # Closing the copy runs a checkpoint.
+            return None
+        for file in files:
+            shutil.copyfile(file, Path(copy, file.name))
+        return _read(Path(copy, path.name).absolute().as_uri(), path, verify)
+
+
+def _read(uri: str, path: Path, verify: bool) -> dict[bytes, bytes]:
+    with closing(sqlite3.connect(uri, uri=True)) as db:
         if verify:
             _verify(db, path)
         if not db.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (METADATA,)).fetchall():
@@ -88,4 +116,7 @@ def _verify(db: sqlite3.Connection, path: Path) -> None:
 
 
 def _size(path: Path) -> int:
-    return path.stat().st_size if path.exists() else 0
+    try:  # From Python 3.14, Path.exists() also returns False for a file that cannot be accessed.
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0
