@@ -12,8 +12,17 @@ from struct import Struct
 from typing import NamedTuple
 
 OVERHEAD = 100
-"""The approximate memory used per key, in bytes, in addition to the key and value themselves."""
+"""The approximate memory used per key, in bytes, in addition to the key and value themselves.
 
+It counts toward the replicated limit on the size of the state, so it must be the same in every release.
+"""
+CHANGE_OVERHEAD = 280
+"""The memory used per change in the history, in bytes, in addition to the key and value themselves.
+
+It covers the tuple, the headers of the key and the cell, the index, and two list slots that are freed late.
+"""
+
+_EXTRA_BYTES = CHANGE_OVERHEAD - OVERHEAD
 _MAX_CHANGES_PER_READ = 10_000
 _MAX_PACKED_BYTES = 2048
 """Larger values are not packed, so that readers share them instead of copying them."""
@@ -83,12 +92,15 @@ class ChangeHistory:
         Args:
             size: The total length of the keys and values, plus ``OVERHEAD`` for each change.
         """
+        if size <= self._max_bytes:  # Otherwise, do not spend time and memory on ``changes``.
+            self._changes += changes
+            count = len(self._changes) - len(self._indexes)
+            self._indexes += [index] * count
+            size += count * _EXTRA_BYTES
         if size > self._max_bytes:  # They would evict everything else, and then part of themselves.
             self._floor, self._bytes, self._first = index, 0, 0
             self._indexes, self._changes = [], []
             return
-        self._changes += changes
-        self._indexes += [index] * (len(self._changes) - len(self._indexes))
         self._bytes += size
         if self._bytes > self._max_bytes:
             self._evict()
@@ -124,7 +136,7 @@ class ChangeHistory:
             change = self._changes[self._first]
             assert change is not None
             self._floor = self._indexes[self._first]
-            self._bytes -= _size(change)
+            self._bytes -= _size(change) + _EXTRA_BYTES
             self._changes[self._first] = None
             self._first += 1
         # Removing evicted slots shifts the lists, so do it only once they make up more than half.

@@ -4,14 +4,15 @@ import gc
 import io
 import random
 import sys
+import tracemalloc
 from hashlib import sha256
 
 import msgpack
 import pytest
 
-from pyraft import CorruptStoreError, Sessions, Store
+from pyraft import CorruptStoreError, Log, Sessions, Store
 from pyraft.store import commands, extensions, semaphores, table
-from pyraft.store.changes import OVERHEAD, pack_cell
+from pyraft.store.changes import CHANGE_OVERHEAD, OVERHEAD, pack_cell
 from pyraft.store.formats import digests, store_snapshot
 from pyraft.store.internals import StoreInternals
 from pyraft.store.table import Cells
@@ -179,7 +180,7 @@ def test_snapshot_with_a_misplaced_or_invalid_key_is_rejected(last):
 @pytest.mark.parametrize("fits", [True, False])
 def test_watch_gets_all_of_a_deleted_prefix_or_else_a_full_snapshot(fits):
     keys = random_keys(COUNT)
-    store = new_store(recent_bytes=sum(len(key) + OVERHEAD for key in keys) - (not fits))
+    store = new_store(recent_bytes=sum(len(key) + CHANGE_OVERHEAD for key in keys) - (not fits))
     assert feed(store, commands.write(keys | {"z": b""}), commands.delete_prefix("user/")) == [1, COUNT]
 
     changes = store.changes(1, most_bytes=1)
@@ -193,9 +194,21 @@ def test_watch_gets_all_of_a_deleted_prefix_or_else_a_full_snapshot(fits):
 
 @pytest.mark.parametrize("size", [0, 2048, 2049])
 def test_history_counts_packed_and_large_values_alike(size):
-    store = new_store(recent_bytes=3 * (1 + size + OVERHEAD))
+    store = new_store(recent_bytes=3 * (1 + size + CHANGE_OVERHEAD))
     feed(store, *[commands.write({"a": bytes(size)})] * 200)
     assert (store.reaches(196), store.reaches(197)) == (False, True)
+
+
+@pytest.mark.parametrize("command", [commands.add("visits", 1), commands.write({"key": bytes(100)})])
+def test_history_of_small_changes_stays_within_its_limit(command):
+    store = Store(recent_bytes=1 << 19)
+    tracemalloc.start()
+    try:
+        for index in range(1, 6000):
+            store.apply(Log(index, 1, data=command))
+        assert tracemalloc.get_traced_memory()[0] < 1 << 19
+    finally:
+        tracemalloc.stop()
 
 
 def test_export_finds_the_sessions_of_few_keys_and_of_many():
