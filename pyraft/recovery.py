@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -28,6 +29,7 @@ from .core.apply.disk_fsm import DiskFsm
 from .core.apply.events import CapturedState
 from .core.apply.fsm_runner import FsmRunner
 from .core.apply.persist import write_snapshot
+from .core.apply.replay import RecordFile, ReplayCheck
 from .core.rules.election import MAX_TERM, START_OF_LOG, HardState, LogPosition
 from .core.rules.log_checksum import unique_noop_data
 from .core.snapshot.disk_startup import check_not_on_disk, closed_on_failure, find_base, open_disk_state
@@ -39,9 +41,10 @@ from .fsm import FSM, FSMSnapshot, check_plain_methods, disk_state
 from .log import Log, LogType
 from .logstore._custom import allow_empty_log
 from .logstore.base import LogStore, StableStore, check_stores_available
-from .runtime.fs import check_directory_path
+from .runtime.fs import check_directory_path, disk_errors
 from .runtime.threads import Runtime, ThreadRuntime
 from .snapshots.base import SnapshotMeta, SnapshotStore
+from .snapshots.file_store import FileSnapshotStore
 from .transport.base import Transport, check_newcomers
 
 STATE_FOLDER = "state"
@@ -74,9 +77,14 @@ def recover_cluster(
     discards the log. An ``OnDiskFSM`` is not copied: the function checks that its state belongs to the log,
     and appends the configuration. The server applies the rest of the log once it has elected itself.
 
+    A state machine that cannot interpret the log is refused: one of another kind than the server ran, one without
+    the server's ``Sessions`` or store, or one whose outcomes differ from those that the server recorded. If there
+    is only a doubt, such as some invalid commands, the log is kept as it is for an ``OnDiskFSM``.
+
     Args:
         config: The server's settings. ``local_id`` must be a voter in ``configuration``.
-        fsm: A new state machine. Do not reuse it afterward; pass another instance to ``Raft``.
+        fsm: A new instance of the state machine that the server ran. For a ``Server``, that is ``Sessions(fsm)``,
+            with ``store=True`` if the server had that option. Do not reuse it afterward.
         log_store: The server's log store.
         stable_store: The server's stable store.
         snapshot_store: The server's snapshot store.
@@ -87,26 +95,54 @@ def recover_cluster(
             directory of the log store. If there is no such directory, the state is checked only at startup.
 
     Raises:
-        ConfigError: If the configuration or the state machine is invalid, or the stores are empty or in use.
+        ConfigError: If the configuration or the state machine is invalid, the state machine cannot interpret the
+            log, or the stores are empty or in use. Nothing was changed.
         StorageError: If the stores cannot be read or written.
         FSMFailedError: If the state machine cannot apply the log.
         SnapshotFailedError: If the state machine cannot produce a snapshot.
     """
+    from .store.log_fit import check_kind  # Import late: Raft loads this module, and does not need the store.
+
     check_configuration(configuration)
     _check_can_lead(config.local_id, configuration)
     check_newcomers(transport.check_address, configuration, Configuration((Server(config.local_id, ""),)))
     check_plain_methods(fsm)
     check_stores_available(log_store, stable_store, config.local_id)
     runtime = ThreadRuntime() if runtime is None else runtime
-    if disk_state(fsm) is not None:
-        stores = log_store, stable_store, snapshot_store
-        _check_disk_state(runtime, config.local_id, fsm, state_directory, *stores)
-        recover_members(config.local_id, *stores, configuration, runtime=runtime)
+    stores, is_on_disk = (log_store, stable_store, snapshot_store), disk_state(fsm) is not None
+    if not is_on_disk:
+        check_not_on_disk(load_hard_state(stable_store), fsm)
+    if directory := _data_directory(log_store, snapshot_store):
+        with disk_errors(f"cannot read {directory}"):
+            check_kind(fsm, directory)
+    if not is_on_disk:
+        _recover_with_snapshot(runtime, config, fsm, *stores, transport, configuration)
         return
-    check_not_on_disk(load_hard_state(stable_store), fsm)
-    _recover_with_snapshot(
-        runtime, config, fsm, log_store, stable_store, snapshot_store, transport, configuration
-    )
+    log = _open_log_for_recovery(config.local_id, *stores)
+    # Opening a state may rebuild it from the log, and binds the stores to an on-disk state machine for good.
+    if _check_entries(fsm, log, log.first_index) and load_hard_state(stable_store).is_on_disk:
+        _check_disk_state(runtime, config.local_id, fsm, state_directory, *stores)
+    recover_members(config.local_id, *stores, configuration, runtime=runtime)
+
+
+def _data_directory(log_store: LogStore, snapshot_store: SnapshotStore) -> str | None:
+    """Return the directory that ``Raft.open`` would have created the stores in, or None if they have none."""
+    if isinstance(snapshot_store, FileSnapshotStore):
+        return os.path.dirname(str(snapshot_store.directory))
+    return log_store.directory if isinstance(log_store.directory, str) else None
+
+
+def _check_entries(fsm: FSM, log: NodeLog, first: int) -> bool:
+    """Return whether ``fsm`` accepts all entries from ``first`` on. Raise ConfigError if it is the wrong one."""
+    from .store.log_fit import check_entries
+
+    def entries(index: int) -> Iterator[Log]:
+        while 0 < index <= log.last.index:
+            batch = log.read(index, log.last.index, _CHUNK_BYTES)
+            yield from batch
+            index = batch[-1].index + 1
+
+    return check_entries(fsm, entries(first), is_entire_log=not log.snapshot.index)
 
 
 def _recover_with_snapshot(
@@ -127,7 +163,14 @@ def _recover_with_snapshot(
             "Check that this is the right directory"
         )
     log = NodeLog(log_store, position, b"" if restored is None else restored.lineage)
-    _apply_all(runtime, config.local_id, fsm, log, restored)
+    is_understood = _check_entries(fsm, log, position.index + 1)
+    directory = _data_directory(log_store, snapshot_store)
+    is_understood &= _apply_all(runtime, config.local_id, fsm, log, restored, directory)
+    if not is_understood:
+        recover_members(
+            config.local_id, log_store, stable_store, snapshot_store, configuration, runtime=runtime
+        )
+        return
     if not log.last.index:
         raise ConfigError(f"the log of {config.local_id} is empty: bootstrap a new cluster instead")
     check_reaches(snapshot_store, None, log.last, log_store)
@@ -177,7 +220,6 @@ def _check_disk_state(
         if not os.path.isdir(directory):
             return
     check_directory_path(directory)
-    _open_log_for_recovery(server_id, log_store, stable_store, snapshot_store)
     state = disk_state(fsm)
     assert state is not None
     disk = DiskFsm(runtime, state, os.path.abspath(directory))
@@ -336,9 +378,23 @@ def _save_hard_state(stable_store: StableStore, hard_state: HardState) -> None:
 
 
 def _apply_all(
-    runtime: Runtime, server_id: str, fsm: FSM, log: NodeLog, restored: SnapshotMeta | None
-) -> None:
-    """Apply the entire log on the calling thread, with the same error handling as a running server."""
+    runtime: Runtime,
+    server_id: str,
+    fsm: FSM,
+    log: NodeLog,
+    restored: SnapshotMeta | None,
+    directory: str | None,
+) -> bool:
+    """Apply the entire log on the calling thread, with the same error handling as a running server.
+
+    Returns:
+        False if the recorded outcomes are not comparable, as for a state machine with another base class.
+
+    Raises:
+        ConfigError: If the outcomes differ from those that the server has recorded in ``directory``.
+    """
+    from .store.log_fit import misfit
+
     runner = FsmRunner(
         runtime,
         server_id,
@@ -348,12 +404,21 @@ def _apply_all(
         fail=lambda *_: None,
         restored=restored,
     )
+    is_comparable = True
+    if directory is not None:
+        record = RecordFile(directory)
+        runner.replay = ReplayCheck(server_id, log, runner.outcomes, record, is_read_only=True)
+        with disk_errors(f"cannot read the recorded outcomes in {directory}"):
+            is_comparable = bool(runner.replay.end) or not record.read()
     try:
         runner.apply_up_to(log.last.index)
     except FSMFailedError as failure:
         if isinstance(failure.__cause__, KeyboardInterrupt):
             raise failure.__cause__ from None  # this is the caller's thread, so pass the interrupt on
         raise
+    if (changed := runner.replay.changed) is not None and changed[1] > log.snapshot.index:
+        raise misfit(fsm, f"entry {changed[1]} has another result or exception than in the original run")
+    return is_comparable
 
 
 def read_peers_json(path: str | os.PathLike[str], *, transport: Transport | None = None) -> Configuration:

@@ -7,6 +7,7 @@ import shutil
 from argparse import Namespace
 from contextlib import closing, suppress
 from datetime import UTC, datetime
+from pathlib import Path
 
 from ..config import Config
 from ..configuration import Configuration
@@ -15,16 +16,17 @@ from ..errors import ConfigError, RaftError, StorageError
 from ..log import LogType
 from ..logstore import LMDBStore
 from ..recovery import read_config_json, recover_cluster, recover_members
+from ..runtime.fs import disk_errors, sync_directory, sync_file
 from ..snapshots import FileSnapshotStore
 from ..store import Sessions, Store, commands, extensions
 from ..store.formats import session_snapshot, store_snapshot
+from ..store.log_fit import recorded_kind
+from ..store.versions import NewerFormatError
 from ..transport import InmemNetwork, InmemTransport
 from .entries import format_members
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
-from .offline import StoppedServer, check_disk_state, exit_error, open_stopped, read_state
+from .offline import StoppedServer, check_disk_state, exit_error, open_stopped, read_entries, read_state
 from .output import confirm, format_size, print_out, printable
-
-_READ_BYTES = 1 << 20
 
 
 def recover(options: Namespace) -> int:
@@ -68,27 +70,33 @@ def _uses_store(stopped: StoppedServer) -> bool:
 
     The CLI cannot apply the log of a custom state machine.
     """
-    if stopped.hard_state.is_on_disk:
+    with disk_errors(f"cannot read {stopped.store.directory}"):
+        kind = recorded_kind(str(stopped.store.directory))
+    if stopped.hard_state.is_on_disk or kind == b"custom":
         return False
-    newest, store = stopped.newest, stopped.store
-    if newest is not None:
-        # Corruption is reported by a later step.
-        with suppress(StorageError), stopped.snapshots.open(newest.id)[1] as state:
-            if session_snapshot.read(state)[1].read(len(store_snapshot.MAGIC)) != store_snapshot.MAGIC:
+    has_evidence = kind == b"store"
+    for meta in stopped.snapshots.list():
+        try:
+            with stopped.snapshots.open(meta.id)[1] as state:
+                magic = session_snapshot.read(state)[1].read(len(store_snapshot.MAGIC))
+        except StorageError:  # Corruption is reported by a later step.
+            continue
+        except NewerFormatError:
+            return False
+        if magic != store_snapshot.MAGIC:
+            return False
+        has_evidence = True
+        break
+    for log in read_entries(stopped.store, 1, None):
+        if log.extensions == extensions.enable_store():
+            return False
+        if log.type is LogType.COMMAND and log.data:
+            try:
+                commands.check(log.data)
+            except RaftError:
                 return False
-    index, last = store.first_index(), store.last_index()
-    while index and index <= last:
-        logs = store.get_logs(index, last, _READ_BYTES)
-        for log in logs:
-            if log.extensions == extensions.enable_store():
-                return False
-            if log.type is LogType.COMMAND and log.data:
-                try:
-                    commands.check(log.data)
-                except RaftError:
-                    return False
-        index += len(logs)
-    return True
+            has_evidence = True
+    return has_evidence
 
 
 def _new_members(file: str | None, id: str, current: Configuration) -> Configuration:
@@ -152,19 +160,30 @@ def _save_copy(directory: str) -> None:
             ),
         ) from error
     try:
-        shutil.copytree(directory, copy, dirs_exist_ok=True)
+        shutil.copytree(directory, copy, dirs_exist_ok=True, copy_function=_copy_durably)
+        _restore_ownership(copy, directory)
+        for folder, _, _ in os.walk(copy):
+            sync_directory(Path(folder))
+        sync_directory(Path(copy).parent)
     except (OSError, shutil.Error) as error:
+        # After a failed sync, the files may read correctly although their data is not on the disk.
         shutil.rmtree(copy, ignore_errors=True)
         raise ExitError(
             NEGATIVE, printable(f"failed to copy {directory} to {copy}: {error}. Nothing was changed")
         ) from error
-    _restore_ownership(copy, directory)
     print_out(f"saved a copy of the original directory: {printable(copy)}")
     if os.stat(copy).st_dev != os.stat(directory).st_dev:
         print_out(
             "The copy is on a different file system than the directory. In a container it is lost with the "
             "container, so move it to a safe place"
         )
+
+
+def _copy_durably(source: str, target: str) -> None:
+    # Open the file before it is written, so that the sync reports every error of a background write.
+    with open(target, "wb") as file:
+        shutil.copy2(source, target)
+        sync_file(file.fileno())
 
 
 def _restore_ownership(path: str, directory: str) -> None:
@@ -186,11 +205,13 @@ def _rewrite_configuration(directory: str, id: str, members: Configuration, uses
     try:
         with closing(LMDBStore(directory, server_id=id)) as store:
             snapshots = FileSnapshotStore(directory)
-            if not uses_store:
-                recover_members(id, store, store, snapshots, members)
-                return
-            fsm = Sessions(Store())
-            recover_cluster(Config(local_id=id), fsm, store, store, snapshots, transport, members)
+            if uses_store:
+                # The log of a subclass may be refused, which changes nothing.
+                with suppress(ConfigError):
+                    fsm = Sessions(Store())
+                    recover_cluster(Config(local_id=id), fsm, store, store, snapshots, transport, members)
+                    return
+            recover_members(id, store, store, snapshots, members)
     except RaftError as error:
         raise exit_error(error) from error
 

@@ -136,7 +136,7 @@ def _report_intact(state: StoppedServer, state_index: int | None) -> None:
 
 def _describe_state(index: int | None, checkpoint: SnapshotMeta | None) -> str:
     if index is None:
-        return "not checked, because only the application can read it"
+        return "not checked, because only the application can read it, or TMPDIR has no room for a copy"
     position = f"the state after entry {index}" if index else "missing or empty"
     is_behind = checkpoint is not None and index < checkpoint.index
     return position + ("; it is behind the checkpoint, and will be rebuilt at startup" if is_behind else "")

@@ -22,6 +22,7 @@ from ...runtime import ThreadRuntime
 from ...store import Sessions, dispatch
 from ...store.extensions import MARK
 from ...store.formats.session_snapshot import has_table
+from ...store.log_fit import KIND_FILE
 from ..entries import describe_entry
 from ..exit_codes import NEGATIVE, ExitError
 from ..offline import (
@@ -83,7 +84,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
 
 def _has_sessions(state: StoppedServer) -> bool:
     """Return whether the state machine ran inside ``Sessions``, as it does in a ``Server``."""
-    if Path(str(state.store.directory), "fsm.kind").exists():
+    if Path(str(state.store.directory), KIND_FILE).exists():
         return True
     if state.newest is not None:
         with state.snapshots.open(state.newest.id)[1] as source:

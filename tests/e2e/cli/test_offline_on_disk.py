@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import itertools
 import json
+import os
 import shutil
+import sqlite3
+import threading
 from contextlib import closing
+from random import Random
 
 import pytest
 
@@ -13,6 +19,7 @@ from pyraft.configuration import encode_configuration
 from pyraft.log import LogType
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
+from pyraft.store.sqlite.offline import read_stopped
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.offline_commands import directory_state, pyraft
@@ -99,6 +106,82 @@ def test_check_and_log_read_the_checkpoint_and_the_state_and_change_nothing(
     )
     pyraft(capsys, "log", folder)
     assert directory_state(folder) == before
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_offline_read_agrees_with_the_server_whatever_is_left_of_unsynced_files(originals, tmp_path, seed):
+    random, state = Random(seed), shutil.copytree(originals / "crashed", tmp_path / "state")
+    for path in sorted(state.glob("*.sqlite-*")):
+        data = path.read_bytes()
+        cut = random.choice([0, 8, 20, 32, 33, 512, 4096, random.randrange(len(data)), len(data)])
+        lost = random.choice([bytes, random.randbytes])(random.choice([4, 512, len(data) - cut]))
+        path.write_bytes(data[:cut] + random.choice([b"", lost + data[cut + len(lost) :]]))
+        if random.random() < 0.2:
+            path.unlink()
+    before = directory_state(state)
+    metadata = read_stopped(state, verify=True)
+    assert directory_state(state) == before
+    with closing(Orders()) as fsm:
+        assert metadata == fsm.open(str(state))
+
+
+def test_offline_read_rolls_back_the_interrupted_creation_of_a_database(tmp_path):
+    (tmp_path / "live").mkdir()
+    with closing(sqlite3.connect(tmp_path / "live/state-1.sqlite")) as db:
+        db.executescript("PRAGMA cache_size = 1; BEGIN; CREATE TABLE t AS SELECT zeroblob(100000)")
+        state = shutil.copytree(tmp_path / "live", tmp_path / "state")
+    (state / "CURRENT").write_text("state-1.sqlite\n")
+    before = directory_state(state)
+    assert read_stopped(state, verify=True) == {}
+    assert directory_state(state) == before
+
+
+def test_check_and_log_accept_a_crash_before_any_sync_of_a_first_run(tmp_path, capsys, monkeypatch):
+    folder, copies, fsync = tmp_path / "n1", [], os.fsync
+
+    def copy_and_sync(fd):
+        if threading.current_thread() is threading.main_thread() and any(folder.iterdir()):
+            copies.append(shutil.copytree(folder, tmp_path / str(len(copies))))
+        fsync(fd)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", copy_and_sync)
+        with open_server(folder, Orders()):
+            patch.undo()
+    assert len(copies) > 5
+    for copy in copies:
+        before = directory_state(copy)
+        pyraft(capsys, "check", copy)
+        pyraft(capsys, "log", copy)
+        assert directory_state(copy) == before
+
+
+@pytest.mark.parametrize("command", [["check"], ["recover", "--yes", "--no-copy"]])
+@pytest.mark.parametrize(
+    "name", ["state", "state/CURRENT", "state/*.sqlite", "snapshots", "data.mdb", "*.journal"]
+)
+def test_file_that_cannot_be_read_is_not_called_corrupt(folder, capsys, command, name):
+    (path,) = folder.glob(name)
+    path.rename(folder.parent / "moved")
+    path.symlink_to(path)  # Unlike a missing permission, a loop also stops root.
+    output = pyraft(capsys, *command, folder, code=1)
+    assert not output.out and "empty" not in output.err
+
+
+def test_recover_discards_its_copy_and_changes_nothing_if_any_sync_of_the_copy_fails(
+    folder, capsys, monkeypatch
+):
+    before = directory_state(folder)
+    for failing in range(len(before) + 1):  # The last sync is that of the parent directory.
+        calls = itertools.count(-failing)
+
+        def fail_once(fd, calls=calls):
+            if not next(calls):
+                raise OSError(errno.EIO, "Input/output error")
+
+        monkeypatch.setattr(os, "fsync", fail_once)
+        assert "saved" not in pyraft(capsys, "recover", folder, "--yes", code=1).out
+        assert (directory_state(folder), [*folder.parent.iterdir()]) == (before, [folder])
 
 
 def overwrite_a_page(folder, _):

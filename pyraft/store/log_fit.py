@@ -1,0 +1,80 @@
+"""Whether a state machine can interpret a stopped server's log, as far as the formats of this package show it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from ..errors import ConfigError, RaftError
+from ..fsm import FSM, OnDiskFSM
+from ..log import Log, LogType
+from .dispatch import check_command, is_store
+from .extensions import MARK, Do, enable_store, read_extension
+from .replicated import Replicated
+from .sessions import Sessions
+from .store import Store
+
+KIND_FILE = "fsm.kind"
+"""The file in which a ``Server`` records whether it runs the ``Store`` or a custom state machine."""
+
+_ADD_SESSIONS = "Pass Sessions(fsm), with store=True if the server had that option"
+
+
+def misfit(fsm: FSM, reason: str, advice: str = "Pass the state machine that the server ran") -> ConfigError:
+    """Return the error for a state machine that cannot interpret the log."""
+    name = type(fsm.fsm if isinstance(fsm, Sessions) else fsm).__name__
+    return ConfigError(
+        f"{name} cannot interpret this server's log: {reason}. Nothing was changed. {advice}, or run "
+        "`pyraft recover`, which needs no state machine"
+    )
+
+
+def recorded_kind(directory: str) -> bytes:
+    """Return ``b"store"`` or ``b"custom"``, or empty bytes if no ``Server`` has recorded a kind."""
+    try:
+        return Path(directory, KIND_FILE).read_bytes().strip()
+    except FileNotFoundError:
+        return b""
+
+
+def check_kind(fsm: FSM, directory: str) -> None:
+    """Raise ConfigError if a ``Server`` has run ``directory`` with another kind of state machine."""
+    kind = recorded_kind(directory)
+    if kind == (b"custom" if is_store(fsm) else b"store"):
+        raise misfit(fsm, f"{Path(directory, KIND_FILE)} records the kind {kind.decode()!r}")
+    if kind and not isinstance(fsm, Sessions):
+        raise misfit(fsm, "a Server wrote it, so it has client sessions", _ADD_SESSIONS)
+
+
+def check_entries(fsm: FSM, entries: Iterable[Log], *, is_entire_log: bool) -> bool:
+    """Return True if every entry has a format that ``fsm`` accepts, or False if that is in doubt.
+
+    A few invalid commands prove nothing, because ``Raft.apply`` accepts any bytes. Neither do sessions under an
+    opaque state machine, which may pass its entries on to ``Sessions``.
+
+    Raises:
+        ConfigError: The entries were written for another state machine.
+    """
+    has_sessions = has_valid = False
+    invalid, enabling = "", enable_store()
+    for entry in entries:
+        if entry.type is not LogType.COMMAND:
+            continue
+        has_sessions = has_sessions or entry.extensions.startswith(MARK)
+        if entry.extensions == enabling and isinstance(fsm, Sessions) and fsm.store in (None, fsm.fsm):
+            reason = f"entry {entry.index} enables the store beside a custom state machine"
+            raise misfit(fsm, reason, "Pass that state machine as Sessions(fsm, store=True)")
+        try:
+            if entry.data and type(read_extension(entry)) in (Do, type(None)):
+                check_command(fsm, entry.data)
+                has_valid = True
+        except RaftError as error:
+            invalid = invalid or f"entry {entry.index}: {error}"
+    lacks_sessions = has_sessions and not isinstance(fsm, Sessions)
+    if lacks_sessions and isinstance(fsm, Store | Replicated | OnDiskFSM):
+        raise misfit(fsm, "the entries have client sessions", _ADD_SESSIONS)
+    inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
+    may_add_commands = isinstance(inner, Store) and type(inner) is not Store
+    if invalid and is_entire_log and not has_valid and not may_add_commands:
+        raise misfit(fsm, f"it accepts none of the commands ({invalid})")
+    return not invalid and not lacks_sessions

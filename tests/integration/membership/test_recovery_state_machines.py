@@ -1,0 +1,126 @@
+"""Tests that a recovery never replaces a log with the snapshot of a state machine that misread it."""
+
+import shutil
+from contextlib import closing
+
+import pytest
+
+from pyraft import (
+    Config,
+    ConfigError,
+    Configuration,
+    Raft,
+    Replicated,
+    Sessions,
+    Store,
+    command,
+    recover_cluster,
+)
+from pyraft.logstore import LMDBStore
+from pyraft.server import Server
+from pyraft.snapshots import FileSnapshotStore
+from pyraft.store import SqliteFSM, commands
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, config
+from tests.support.offline_commands import directory_state, pyraft
+from tests.support.ports import free_addresses
+
+
+class Shop(Replicated):
+    @command
+    def place(self, item: str) -> str:
+        return item
+
+
+class Bank(Replicated):
+    @command
+    def pay(self, amount: int) -> int:
+        return amount
+
+
+class Ledger(SqliteFSM):
+    @command
+    def book(self, item: str) -> str:
+        return item
+
+
+def recover(folder, fsm, **options):
+    """Return whether the recovery was accepted. If it was refused, check that it has changed nothing."""
+    with closing(LMDBStore(folder, server_id="n1")) as store:
+        parts = store, store, FileSnapshotStore(folder), InmemTransport(InmemNetwork(), "a")
+        before = directory_state(folder)
+        try:
+            recover_cluster(
+                Config(local_id="n1"), fsm, *parts, Configuration.of_voters({"n1": "a"}), **options
+            )
+        except ConfigError:
+            lock = {str(folder / "lock.mdb"): None}
+            assert directory_state(folder) | lock == before | lock
+            return False
+    return True
+
+
+@pytest.fixture(scope="module", params=[Store, Shop, Ledger])
+def crashed(request, tmp_path_factory):
+    kind, home, address = request.param, tmp_path_factory.mktemp("crashed"), free_addresses(1)[0]
+    options = {"address": address, "clients": "127.0.0.1:0", "bootstrap": {"n1": address}}
+    with Server(home / "n1", id="n1", fsm=kind(), store=True, **options) as server:
+        client = server.client(timeout=WAIT_TIMEOUT)
+        client.put("key", b"value").result()
+        if kind is not Store:
+            client.call(Shop.place if kind is Shop else Ledger.book, "tea").result()
+        return kind, shutil.copytree(home / "n1", home / "copy")
+
+
+@pytest.mark.parametrize("lost", [(), ("outcomes",), ("outcomes", "fsm.kind")])
+def test_only_the_state_machine_that_the_server_ran_is_accepted(crashed, tmp_path, lost):
+    kind, original = crashed
+    folder = shutil.copytree(original, tmp_path / "n1", ignore=shutil.ignore_patterns(*lost))
+    assert not recover(folder, kind())
+    assert kind is Store or not recover(folder, Sessions(kind()))
+    for other in {Store, Shop, Bank} - {kind}:
+        for fsm in (other(), Sessions(other()), Sessions(other(), store=True)):
+            assert not recover(folder, fsm), other
+    assert recover(folder, Sessions(kind(), store=True))
+    assert bool(FileSnapshotStore(folder).list()) == (kind is not Ledger)
+
+
+def run(folder, fsm, *data):
+    transport = InmemTransport(InmemNetwork(), "a")
+    with Raft.open(
+        folder, id="n1", fsm=fsm, transport=transport, bootstrap={"n1": "a"}, config=config()
+    ) as raft:
+        raft.wait_for_leader(timeout=WAIT_TIMEOUT)
+        for each in data:
+            raft.apply(each).exception(WAIT_TIMEOUT)
+        raft.barrier().result(WAIT_TIMEOUT)
+    return fsm
+
+
+def test_opaque_state_machine_with_other_exceptions_is_refused(tmp_path):
+    class Numbers(Recorder):
+        def apply(self, log):
+            return int(log.data)
+
+    run(tmp_path, Recorder(), b"a", b"b")
+    assert not recover(tmp_path, Numbers())
+    assert recover(tmp_path, Recorder())
+
+
+def test_log_with_an_invalid_command_is_kept(tmp_path):
+    run(tmp_path, Store(), commands.add("visits", 1), b"invalid")
+    assert recover(tmp_path, Store())
+    assert not FileSnapshotStore(tmp_path).list()
+
+
+def test_on_disk_state_machine_does_not_take_over_the_stores_of_one_in_memory(tmp_path):
+    run(tmp_path, Recorder(), b"a")
+    recover(tmp_path, Ledger(), state_directory=tmp_path / "state")
+    assert len(run(tmp_path, Recorder()).applied) == 1
+
+
+@pytest.mark.parametrize("data", [[], [commands.write({"key": b""})]])
+def test_command_does_not_take_a_custom_state_machine_for_the_store(tmp_path, capsys, data):
+    run(tmp_path, Recorder(), *data)
+    pyraft(capsys, "recover", tmp_path, "--yes", "--no-copy")
+    assert len(run(tmp_path, Recorder()).applied) == len(data)
