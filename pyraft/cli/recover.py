@@ -20,7 +20,7 @@ from ..runtime.fs import disk_errors, sync_directory, sync_file
 from ..snapshots import FileSnapshotStore
 from ..store import Sessions, Store, commands, extensions
 from ..store.formats import session_snapshot, store_snapshot
-from ..store.log_fit import recorded_kind
+from ..store.formats.log_fit import recorded_kind
 from ..store.versions import NewerFormatError
 from ..transport import InmemNetwork, InmemTransport
 from .entries import format_members

@@ -21,8 +21,8 @@ from ...recovery import STATE_FOLDER, open_log
 from ...runtime import ThreadRuntime
 from ...store import Sessions, dispatch
 from ...store.extensions import MARK
+from ...store.formats.log_fit import KIND_FILE
 from ...store.formats.session_snapshot import has_table
-from ...store.log_fit import KIND_FILE
 from ..entries import describe_entry
 from ..exit_codes import NEGATIVE, ExitError
 from ..offline import (

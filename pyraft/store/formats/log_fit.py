@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from ..errors import ConfigError, RaftError
-from ..fsm import FSM, OnDiskFSM
-from ..log import Log, LogType
-from .dispatch import check_command, is_store
-from .extensions import MARK, Do, enable_store, read_extension
-from .replicated import Replicated
-from .sessions import Sessions
-from .store import Store
+from ...errors import ConfigError, RaftError
+from ...fsm import FSM, OnDiskFSM
+from ...log import Log, LogType
+from ..dispatch import check_command, is_store
+from ..extensions import MARK, Do, enable_store, read_extension
+from ..replicated import Replicated
+from ..sessions import Sessions
+from ..store import Store
 
 KIND_FILE = "fsm.kind"
 """The file in which a ``Server`` records whether it runs the ``Store`` or a custom state machine."""
