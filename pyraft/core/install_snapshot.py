@@ -76,7 +76,8 @@ def receive_snapshot(
     except RaftError as error:
         node.log.warning("failed to receive a snapshot from=%s: %s", request.header.id, error)
         return error
-    decision = _consult_main_thread(node, request, meta)
+    with node.snapshots.received.hold(meta):
+        decision = _consult_main_thread(node, request, meta)
     return decision if decision is not None else TransportError("the snapshot was not installed")
 
 
@@ -193,6 +194,7 @@ def _install(node: NodeContext, meta: SnapshotMeta) -> None:
     # The snapshot replaces any unsupported entries.
     node.problems.set_problem(DEPRECATED_ENTRIES_TOPIC, None)
     node.log.info("installed snapshot=%s index=%d log_ends=%d", meta.id, meta.index, state.log.last.index)
+    node.snapshots.received.keep(meta)
     node.fsm.restore(meta, node.snapshots.opener(meta))
     finish_catch_up(node)
     node.compact()

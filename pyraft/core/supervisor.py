@@ -80,6 +80,7 @@ class Supervisor:
         """
         context = self._context
         stuck = self._join_user_threads(context.config.shutdown_grace if grace is None else grace)
+        self._snapshotter.received.release()
         if context.fsm.disk is not None:
             stuck = self._close_state(
                 context.fsm.disk, stuck, context.config.shutdown_grace if grace is None else grace

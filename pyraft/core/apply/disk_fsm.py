@@ -50,6 +50,7 @@ class DiskFsm:
         self._state = state
         self._is_open = False
         self._is_staged = False
+        self._restore_failure: Exception | None = None
         self._inode = 0
         self._failure: FSMFailedError | None = None
 
@@ -92,7 +93,11 @@ class DiskFsm:
         """Keep ``sync`` away from a restore that the block stages, until it is committed or closed."""
         with self.exclusive:
             self._is_staged = True
-            yield
+            try:
+                yield
+            except Exception as error:
+                self._restore_failure = error
+                raise
 
     def sync(self) -> None:
         """Make all commits durable. The caller must hold ``exclusive`` once the server's threads run.
@@ -105,7 +110,7 @@ class DiskFsm:
         if self._failure is not None:
             raise self._failure
         if not self._is_open or self._is_staged:
-            raise RaftShutdownError()
+            raise RaftShutdownError(failure=self._restore_failure)
         self._call("sync", self._sync)
 
     def _sync(self) -> None:

@@ -61,7 +61,6 @@ def open_state(event: Restore) -> BinaryIO:
     except NodeFailedError:
         raise
     except Exception as error:
-        # If few snapshots are retained, one that was received and then rejected may have displaced this one.
         raise StorageError(
             f"failed to open snapshot {event.meta.id} to restore the FSM: {error!r}. Restart the server; it "
             "will start from the newest readable snapshot"

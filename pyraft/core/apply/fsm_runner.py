@@ -809,18 +809,24 @@ class FsmRunner:
             # it.
             return
         started_at = self._runtime.measured()
+        try:
+            source = open_state(event)
+        except NodeFailedError:
+            if self._fsm_log.snapshot.index > meta.index:  # it has become obsolete since the check above
+                return
+            raise
         with self._staging():
-            if self._load(event):
+            if self._load(event, source):
                 self._install(meta)
         self.calling = None
         if self.applied_index == meta.index:
             self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
             _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
 
-    def _load(self, event: Restore) -> bool:
+    def _load(self, event: Restore, source: BinaryIO) -> bool:
         """Pass the snapshot to the FSM, and return False if a shutdown may have interrupted it."""
         is_on_disk = self.disk is not None
-        source = stoppable(open_state(event), self._is_stopping) if is_on_disk else open_state(event)
+        source = stoppable(source, self._is_stopping) if is_on_disk else source
         self.has_changed = True
         self.calling = "restore"
         try:

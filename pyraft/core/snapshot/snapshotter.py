@@ -30,6 +30,7 @@ from ..apply.persist import release, write_snapshot
 from ..rules.election import LogPosition
 from ..services import NodeServices
 from ..state.events import RestoreFailed, SnapshotTaken
+from .received import ReceivedSnapshots
 from .schedule import SnapshotSchedule
 from .startup import OTHER_MEMBERS, snapshot_position
 from .user_restore import UserRestoreRequest, UserRestoreWriter
@@ -88,6 +89,7 @@ class Snapshotter:
         self._restores: deque[UserRestoreRequest] = deque()  # accessed from any thread
         self._served: list[SnapshotFuture] = []  # the futures for the snapshot in progress
         self._stopping = False
+        self.received = ReceivedSnapshots(store)
         self._taken = 0  # the index of the newest snapshot taken here
         self._stop_requested = False  # set by any thread
         self._is_persisting = False  # whether user code is running, which may never return
@@ -167,7 +169,7 @@ class Snapshotter:
 
     def opener(self, meta: SnapshotMeta) -> Callable[[], BinaryIO]:
         """Return a function that opens the snapshot ``meta``, or another snapshot at the same position."""
-        return lambda: self._open_state(meta)
+        return lambda: self.received.open(meta, self._open_state)
 
     def _open_state(self, meta: SnapshotMeta) -> BinaryIO:
         try:

@@ -65,7 +65,7 @@ MUTANTS = [
     Mutant(
         "overtaken-copy-of-snapshot-not-used",
         "core/snapshot/snapshotter.py",
-        "        return lambda: self._open_state(meta)\n",
+        "        return lambda: self.received.open(meta, self._open_state)\n",
         "        return lambda: self._store.open(meta.id)[1]\n",
         "repeated transfers of one snapshot may displace the copy that is waiting to be restored",
     ),

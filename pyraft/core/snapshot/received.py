@@ -1,0 +1,63 @@
+"""Keep a snapshot from a leader readable until the FSM thread has opened it.
+
+The store retains only its newest snapshots, including those that were received and then not installed. They can
+displace the installed one while the FSM thread is busy. An open stream outlives its snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import BinaryIO
+
+from ...errors import CorruptStoreError
+from ...runtime.overrides import find_override
+from ...snapshots.base import SnapshotMeta, SnapshotStore
+
+
+class ReceivedSnapshots:
+    """Spare streams by snapshot ID. Thread-safe, because a stream belongs to the thread that pops it."""
+
+    def __init__(self, store: SnapshotStore) -> None:
+        self._store = store
+        self._undecided: dict[str, BinaryIO] = {}
+        self._installed: dict[str, BinaryIO] = {}
+
+    @contextmanager
+    def hold(self, meta: SnapshotMeta) -> Iterator[None]:
+        """Hold a new snapshot open while the main thread decides on it. Runs on a transport thread."""
+        open_stream = find_override(self._store, "open_unverified") or self._store.open
+        with suppress(Exception):  # If the snapshot is needed, the FSM thread reports the error.
+            self._undecided[meta.id] = open_stream(meta.id)[1]
+        try:
+            yield
+        finally:
+            _close(self._undecided, meta.id)
+
+    def keep(self, meta: SnapshotMeta) -> None:
+        """Keep holding the installed snapshot ``meta``, which makes the earlier ones obsolete. Main thread only."""
+        self.release()
+        if (stream := self._undecided.pop(meta.id, None)) is not None:
+            self._installed[meta.id] = stream
+
+    def open(self, meta: SnapshotMeta, open_stored: Callable[[SnapshotMeta], BinaryIO]) -> BinaryIO:
+        """Return ``open_stored(meta)``, which can verify the data in advance, or else the spare stream."""
+        try:
+            return open_stored(meta)
+        except Exception as error:
+            if isinstance(error, CorruptStoreError) or (stream := self._installed.pop(meta.id, None)) is None:
+                raise
+            return stream
+        finally:
+            _close(self._installed, meta.id)
+
+    def release(self) -> None:
+        """Close the stream of a snapshot that the FSM thread will not open."""
+        for id in list(self._installed):
+            _close(self._installed, id)
+
+
+def _close(streams: dict[str, BinaryIO], id: str) -> None:
+    if (stream := streams.pop(id, None)) is not None:
+        with suppress(Exception):  # a user-provided store may raise anything
+            stream.close()
