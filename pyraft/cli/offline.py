@@ -15,7 +15,7 @@ from ..core.apply.disk_fsm import DiskFsm, StatePosition
 from ..core.rules.election import START_OF_LOG, HardState, LogPosition
 from ..core.snapshot.disk_startup import open_disk_state
 from ..core.snapshot.startup import listing_errors, snapshot_position
-from ..core.state.checkpoint import load_checkpoint
+from ..core.state.checkpoint import NewerRecordError, load_checkpoint
 from ..core.state.node_state import load_hard_state
 from ..errors import ConfigError, CorruptStoreError, RaftError
 from ..log import Log
@@ -57,7 +57,9 @@ class StoppedServer:
 
 def exit_error(error: RaftError, suffix: str = "") -> ExitError:
     """Return the exit for an error. Only data that was read and found to be wrong counts as corrupt."""
-    if isinstance(error, CorruptStoreError) and not is_io_error(error):
+    if isinstance(error, CorruptStoreError) and not (
+        is_io_error(error) or isinstance(error, NewerRecordError)
+    ):
         code = CORRUPT
     else:
         code = USAGE if isinstance(error, ConfigError) else NEGATIVE

@@ -18,6 +18,7 @@ from ...fsm import DiskState
 from ...runtime.fs import disk_errors, make_directory
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta
+from ..state.checkpoint import NewerRecordError
 
 POSITION_KEY = b"raft/position"
 _POSITION = struct.Struct(">BQQ")  # The format version, index and term. The log checksums follow.
@@ -74,10 +75,15 @@ class DiskFsm:
         record = metadata.get(POSITION_KEY)
         if record is None:
             return StatePosition()
-        if not isinstance(record, bytes) or len(record) < _POSITION.size or record[0] != _VERSION:
+        if not isinstance(record, bytes) or len(record) < _POSITION.size or not record[0]:
             raise CorruptStoreError(
-                f"the position of the state in {self.directory} is corrupt or was written by a newer release "
-                f"of pyraft: {record!r:.80}. Nothing was changed. {REJOIN}"
+                f"the position of the state in {self.directory} is corrupt: {record!r:.80}. Nothing was "
+                f"changed. {REJOIN}"
+            )
+        if record[0] != _VERSION:
+            raise NewerRecordError(
+                f"the state in {self.directory} was written by a newer release of pyraft. Nothing was changed. "
+                "Use that release"
             )
         _, index, term = _POSITION.unpack_from(record)
         return StatePosition(index, term, record[_POSITION.size :])

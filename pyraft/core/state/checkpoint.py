@@ -20,6 +20,10 @@ _HEADER = struct.Struct(">BQQQI")
 _VERSION = 1
 
 
+class NewerRecordError(CorruptStoreError):
+    """A record has the format of a newer release. Its data is intact, but applications catch the base class."""
+
+
 def load_checkpoint(stable_store: StableStore) -> SnapshotMeta | None:
     """Return the checkpoint as the metadata of a snapshot without an ID or data, or None if there is none.
 
@@ -34,9 +38,11 @@ def load_checkpoint(stable_store: StableStore) -> SnapshotMeta | None:
         raise StorageError(f"failed to read the checkpoint from the stable store: {error}") from error
     if record is None:
         return None
-    if len(record) < _HEADER.size or record[0] != _VERSION:
-        raise CorruptStoreError(
-            f"the checkpoint record is corrupt or was written by a newer release of pyraft. {REJOIN}"
+    if len(record) < _HEADER.size or not record[0]:
+        raise CorruptStoreError(f"the checkpoint record is corrupt. {REJOIN}")
+    if record[0] != _VERSION:
+        raise NewerRecordError(
+            "the checkpoint record was written by a newer release of pyraft. Use that release"
         )
     _, index, term, configuration_index, size = _HEADER.unpack_from(record)
     end = _HEADER.size + size

@@ -19,7 +19,7 @@ from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...status import RaftState as RaftState
 from ..rules.election import MAX_TERM, START_OF_LOG, CatchUpTarget, HardState, LogPosition
 from ..rules.membership import Configurations
-from .checkpoint import load_checkpoint, save_checkpoint
+from .checkpoint import NewerRecordError, load_checkpoint, save_checkpoint
 from .node_log import CHECKSUM_SAVE_INTERVAL, NodeLog
 
 HARD_STATE_KEY = b"Ballot"  # The spelling is part of the disk format.
@@ -304,7 +304,7 @@ def load_hard_state(stable_store: StableStore) -> HardState:
     if record is None:
         return HardState()
     if record and not 1 <= record[0] <= _NEWEST_VERSION:
-        raise CorruptStoreError(
+        raise (NewerRecordError if record[0] else CorruptStoreError)(
             f"the term and vote record has version {record[0]}, but this release supports versions 1 to "
             f"{_NEWEST_VERSION}. Use the pyraft release that wrote it, or a newer one"
         )

@@ -16,6 +16,9 @@ import pytest
 
 from pyraft import Config, ConfigError, Configuration, CorruptStoreError, Log, Raft, Store, recover_cluster
 from pyraft.configuration import encode_configuration
+from pyraft.core.apply.disk_fsm import POSITION_KEY
+from pyraft.core.state.checkpoint import CHECKPOINT_KEY
+from pyraft.core.state.node_state import HARD_STATE_KEY
 from pyraft.log import LogType
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
@@ -182,6 +185,16 @@ def test_recover_discards_its_copy_and_changes_nothing_if_any_sync_of_the_copy_f
         monkeypatch.setattr(os, "fsync", fail_once)
         assert "saved" not in pyraft(capsys, "recover", folder, "--yes", code=1).out
         assert (directory_state(folder), [*folder.parent.iterdir()]) == (before, [folder])
+
+
+@pytest.mark.parametrize("key", [HARD_STATE_KEY, CHECKPOINT_KEY, POSITION_KEY])
+def test_record_of_a_newer_release_is_not_called_corrupt(folder, capsys, key):
+    with closing(LMDBStore(folder)) as store, closing(Orders()) as fsm:
+        if key in (metadata := fsm.open(str(folder / "state"))):
+            fsm.commit({key: b"\x63" + metadata[key][1:]})
+        else:
+            store.set(key, b"\x63" + store.get(key)[1:])
+    assert "newer" in pyraft(capsys, "check", folder, code=1).err
 
 
 def overwrite_a_page(folder, _):
