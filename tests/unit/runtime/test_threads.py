@@ -4,6 +4,7 @@ import asyncio
 import sys
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -430,3 +431,9 @@ def test_fork_guard_rejects_use_in_forked_child(monkeypatch):
 
     with pytest.raises(ForkedProcessError, match="server n1"):
         guard.check("server n1")
+
+
+def test_inbox_honors_a_deadline_that_passes_just_as_the_wait_begins(monkeypatch):
+    monkeypatch.setattr("pyraft.runtime.threads.time", SimpleNamespace(monotonic=lambda: 0.0))
+    for _ in range(20_000):
+        assert ThreadInbox().take(1e-9) is None
