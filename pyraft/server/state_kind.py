@@ -24,9 +24,9 @@ from ..store import Replicated, Sessions, Store
 from ..store.dispatch import check_command, is_store
 from ..store.extensions import Do, read_extension
 from ..store.formats import session_snapshot, store_snapshot
+from ..store.formats.log_fit import KIND_FILE
 
 _log = logging.getLogger(__name__)
-_FILE = "fsm.kind"
 _STORE, _CUSTOM = b"store", b"custom"
 _SAMPLE_COMMANDS = 100
 _MAX_WRAPPER_DEPTH = 4
@@ -38,7 +38,7 @@ def check_state_kind(directory: str, components: ServerComponents, fsm: Sessions
     Raises:
         ConfigError: Starting would lose the data. Nothing was changed, and ``components`` are closed.
     """
-    marker, kind, recorded = Path(directory, _FILE), _STORE if is_store(fsm) else _CUSTOM, b""
+    marker, kind, recorded = Path(directory, KIND_FILE), _STORE if is_store(fsm) else _CUSTOM, b""
     with suppress(OSError):
         recorded = marker.read_bytes().strip()
     if recorded == kind:

@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ...errors import CorruptStoreError, StorageError
-from .database import _WAL_HEADER_BYTES, PAGE_FINDING, find_corruption
+from .database import _WAL_HEADER_BYTES, find_corruption
 from .fsm import _CURRENT, _FILE
 from .reader import read_only_uri
 from .writer import METADATA
@@ -110,8 +110,7 @@ def _verify(db: sqlite3.Connection, path: Path) -> None:
                 db.create_collation(missing["collation"], lambda *_: 0)
             else:
                 db.create_function(missing["function"], -1, lambda *_: 0, deterministic=True)
-    # A placeholder's value may violate a constraint.
-    if finding and (not replaced or finding.startswith(PAGE_FINDING)):
+    if finding:
         raise CorruptStoreError(f"{path} is corrupt: {finding}")
 
 
