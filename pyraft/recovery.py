@@ -120,9 +120,9 @@ def recover_cluster(
         _recover_with_snapshot(runtime, config, fsm, *stores, transport, configuration)
         return
     log = _open_log_for_recovery(config.local_id, *stores)
-    # Opening a state may rebuild it from the log, and binds the stores to an on-disk state machine for good.
-    if _check_entries(fsm, log, log.first_index) and load_hard_state(stable_store).is_on_disk:
-        _check_disk_state(runtime, config.local_id, fsm, state_directory, *stores)
+    is_understood = _check_entries(fsm, log, log.first_index)
+    if load_hard_state(stable_store).is_on_disk:  # Otherwise, opening a state would bind the stores to it.
+        _check_disk_state(runtime, config.local_id, fsm, state_directory, *stores, may_rebuild=is_understood)
     recover_members(config.local_id, *stores, configuration, runtime=runtime)
 
 
@@ -143,7 +143,9 @@ def _check_entries(fsm: FSM, log: NodeLog, first: int) -> bool:
             yield from batch
             index = batch[-1].index + 1
 
-    return check_entries(fsm, entries(first), is_entire_log=not log.snapshot.index)
+    # A state machine in memory has already shown that it can restore the snapshot.
+    is_only_evidence = not log.snapshot.index or disk_state(fsm) is not None
+    return check_entries(fsm, entries(first), is_only_evidence=is_only_evidence)
 
 
 def _recover_with_snapshot(
@@ -208,11 +210,16 @@ def _check_disk_state(
     log_store: LogStore,
     stable_store: StableStore,
     snapshot_store: SnapshotStore,
+    *,
+    may_rebuild: bool,
 ) -> None:
     """Open and close an on-disk state as a start would, so that an unusable one stops the recovery.
 
     The uncommitted entries are not applied here. If the recovery were interrupted afterward, the old cluster
     could still replace them, and the state could not undo them.
+
+    Args:
+        may_rebuild: Whether ``fsm`` may create a state that is missing, or apply entries to one that is behind.
     """
     if directory is None:
         if not isinstance(log_store.directory, str):
@@ -225,7 +232,10 @@ def _check_disk_state(
     assert state is not None
     disk = DiskFsm(runtime, state, os.path.abspath(directory))
     with closed_on_failure(disk):
-        open_disk_state(runtime, server_id, fsm, disk, log_store, stable_store, snapshot_store)
+        if may_rebuild:
+            open_disk_state(runtime, server_id, fsm, disk, log_store, stable_store, snapshot_store)
+        elif os.path.isdir(directory) and os.listdir(directory):
+            disk.open()
     disk.close()
 
 

@@ -230,7 +230,7 @@ def _print_next_steps(id: str, members: Configuration, state: StoppedServer, use
         ids = printable(", ".join(server.id for server in others))
         print_out(
             f"Step 4. Start {ids} with empty directories and without bootstrap=, and call add_voter for each on "
-            f"{printable(id)}"
+            f"{printable(id)}. With pyraft serve, pass --join {printable(address)} instead of --members"
         )
     elif others:
         from .._advice import shell_word  # Import late: it is slow to load and needed only here.

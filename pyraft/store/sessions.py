@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -59,6 +60,8 @@ from .versions import (
     NewerFormatError,
     StoreRequiredError,
 )
+
+_log = logging.getLogger(__name__)
 
 _Admitted = tuple[int, Log, bool, ResultSlot | None]
 """A command that is ready for the inner state machine, and the destination of its result.
@@ -502,6 +505,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             try:
                 notify(session, log)
             except Exception as error:
+                _log.exception("session_ended failed session=%d index=%d", session, log.index)
                 return error if self.fsm.is_fatal(error) else pack_refusal(error)
         return pack_answer(True)
 

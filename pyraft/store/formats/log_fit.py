@@ -46,7 +46,7 @@ def check_kind(fsm: FSM, directory: str) -> None:
         raise misfit(fsm, "a Server wrote it, so it has client sessions", _ADD_SESSIONS)
 
 
-def check_entries(fsm: FSM, entries: Iterable[Log], *, is_entire_log: bool) -> bool:
+def check_entries(fsm: FSM, entries: Iterable[Log], *, is_only_evidence: bool) -> bool:
     """Return True if every entry has a format that ``fsm`` accepts, or False if that is in doubt.
 
     A few invalid commands prove nothing, because ``Raft.apply`` accepts any bytes. Neither do sessions under an
@@ -75,6 +75,6 @@ def check_entries(fsm: FSM, entries: Iterable[Log], *, is_entire_log: bool) -> b
         raise misfit(fsm, "the entries have client sessions", _ADD_SESSIONS)
     inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
     may_add_commands = isinstance(inner, Store) and type(inner) is not Store
-    if invalid and is_entire_log and not has_valid and not may_add_commands:
+    if invalid and is_only_evidence and not has_valid and not may_add_commands:
         raise misfit(fsm, f"it accepts none of the commands ({invalid})")
     return not invalid and not lacks_sessions

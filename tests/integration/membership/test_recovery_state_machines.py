@@ -10,6 +10,7 @@ from pyraft import (
     ConfigError,
     Configuration,
     Raft,
+    RaftError,
     Replicated,
     Sessions,
     Store,
@@ -19,7 +20,7 @@ from pyraft import (
 from pyraft.logstore import LMDBStore
 from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
-from pyraft.store import SqliteFSM, commands
+from pyraft.store import SqliteFSM, commands, encode_call
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, config
 from tests.support.offline_commands import directory_state, pyraft
@@ -124,3 +125,26 @@ def test_command_does_not_take_a_custom_state_machine_for_the_store(tmp_path, ca
     run(tmp_path, Recorder(), *data)
     pyraft(capsys, "recover", tmp_path, "--yes", "--no-copy")
     assert len(run(tmp_path, Recorder()).applied) == len(data)
+
+
+class Other(SqliteFSM):
+    @command
+    def pay(self) -> None: ...
+
+
+class NextLedger(Ledger, version=2, previous=Ledger):
+    def migrate(self, old): ...
+
+
+def test_on_disk_state_with_a_checkpoint_needs_its_own_class(tmp_path):
+    transport = InmemTransport(InmemNetwork(), "a")
+    with Raft.open(
+        tmp_path, id="n1", fsm=NextLedger(), transport=transport, bootstrap={"n1": "a"}, config=config()
+    ) as raft:
+        for kind in Ledger, NextLedger:
+            raft.apply(encode_call(kind.book, "tea"), forward=True).result(WAIT_TIMEOUT)
+        raft.snapshot().result(WAIT_TIMEOUT)
+    assert not recover(tmp_path, Other())
+    with pytest.raises(RaftError, match="class version 2"):
+        recover(tmp_path, Ledger())
+    assert recover(tmp_path, NextLedger())

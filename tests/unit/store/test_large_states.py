@@ -16,7 +16,7 @@ from pyraft.store.changes import CHANGE_OVERHEAD, OVERHEAD, pack_cell
 from pyraft.store.formats import digests, store_snapshot
 from pyraft.store.internals import StoreInternals
 from pyraft.store.table import Cells
-from pyraft.store.versions import MAX_VERSION, raise_version
+from pyraft.store.versions import raise_version
 from tests.unit.store.logs import feed, state_of
 
 COUNT = 1000
@@ -24,7 +24,7 @@ COUNT = 1000
 
 def new_store(**options):
     store = Store(**options)
-    store._cluster_version = MAX_VERSION
+    store._cluster_version = 4
     return store
 
 
@@ -40,7 +40,7 @@ def everything():
     takes = [(commands.take("q"), extensions.do(2, n, n)) for n in range(1, COUNT + 1)]
     feed(
         fsm,
-        (b"", raise_version(MAX_VERSION)),
+        (b"", raise_version(4)),  # The pinned bytes contain the version.
         (b"", extensions.open_session(10)),
         *dying,
         *takes,

@@ -266,3 +266,9 @@ def test_a_migration_never_keeps_part_of_a_command(tmp_path, loses_transaction):
             fsm.run([])
         values = [v for (v,) in fsm.reader().execute("SELECT v FROM t WHERE id > 3")]
     assert values == ([] if loses_transaction else ["before", "after"])
+
+
+def test_an_exception_in_a_hook_is_logged(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(Machine, "session_ended", lambda *_: 1 / 0)
+    apply_all(tmp_path, [(b"", extensions.open_session(10.0)), (b"", extensions.end_session(1))])
+    assert "ZeroDivisionError" in caplog.text
