@@ -1,5 +1,6 @@
 """A log store and stable store on sqlite3, with only the required methods."""
 
+import os
 import sqlite3
 import threading
 from pathlib import Path
@@ -16,15 +17,32 @@ CREATE TABLE IF NOT EXISTS stable (key BLOB PRIMARY KEY, value);
 """
 
 
+def make_durable(path):
+    """Sync what an earlier process left in the write-ahead log, and the directories that lead to ``path``."""
+    wal = Path(f"{path}-wal")
+    with wal.open("r+b") as file:
+        file.write(wal.read_bytes())  # After a failed fsync, Linux syncs only the pages that are rewritten.
+        file.flush()
+        os.fsync(file)
+    for directory in path.parents:
+        if os.access(directory, os.R_OK | os.W_OK):  # Skip the system's directories, which may refuse.
+            fd = os.open(directory, os.O_RDONLY)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+
+
 class SqliteLogStore(LogStore, StableStore):
     """Keeps the log, term and vote in the file ``path``, or in ``log.db`` if ``path`` is a directory."""
 
     def __init__(self, path):
-        path = Path(path)
+        path = (Path(path, "log.db") if Path(path).is_dir() else Path(path)).resolve()
         path.parent.mkdir(parents=True, exist_ok=True)
         self._lock = threading.Lock()  # Other threads read while the server's main thread writes.
-        self._db = sqlite3.connect(path / "log.db" if path.is_dir() else path, check_same_thread=False)
+        self._db = sqlite3.connect(path, check_same_thread=False)
         self._db.executescript(SETUP)
+        make_durable(path)  # Only now does the lock keep other processes from writing.
 
     def _execute(self, sql, *parameters):
         with self._lock, self._db:  # One transaction, which commits at the end of the block.
