@@ -19,7 +19,7 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-fast test-tcp test-lowest test-newest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads faults interop integrations format proto docs bench bench-peers bench-all bench-compare bench-on-disk env clean
+.PHONY: help demo test test-fast test-tcp test-lowest test-newest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads faults power-loss interop integrations format proto docs bench bench-peers bench-all bench-compare bench-on-disk env clean
 .SUFFIXES:
 
 help:
@@ -42,6 +42,7 @@ help:
 	@echo 'make planted      check that the tests detect bugs injected in the store, recovery, wakeups and rules (30 minutes)'
 	@echo 'make workloads    test locks, sets, queues and watches while killing and pausing processes (ARGS="--seconds 600 locks")'
 	@echo 'make faults       measure availability under network and disk faults, beside etcd (six minutes; ARGS="kill --rounds 9")'
+	@echo 'make power-loss   check that acknowledged writes survive power cuts and failed syncs (a minute; ARGS="--cuts 500")'
 	@echo 'make interop      run all tests of mixed Python and Go clusters; needs Go (eight minutes)'
 	@echo 'make integrations test the adapters with the outside projects, in a separate environment (ARGS="tooz apscheduler")'
 	@echo 'make wheel        build the pure-Python wheel in dist/'
@@ -174,6 +175,10 @@ workloads: $(STAMP)
 # Runs in unprivileged namespaces. make test runs three of the scenarios, without judging their times.
 faults: $(STAMP)
 	$(VENV_PY) -m tests.e2e.faults $(ARGS)
+
+# Needs Linux and a C compiler, but not root.
+power-loss: $(STAMP)
+	$(VENV_PY) -m tests.e2e.power_loss $(ARGS)
 
 # Includes the long tests that make test skips. Fails instead of skipping if Go is not installed.
 interop: $(STAMP)
