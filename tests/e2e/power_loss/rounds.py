@@ -54,8 +54,13 @@ def work(cluster: Cluster, random: Random) -> None:
             cluster.ask(id, "snapshot")
             continue
         cluster.stop(id, event)
-        if cluster.running:
-            write(random.choice([1, 15]))  # After the longer absence, the member usually needs a snapshot.
+        if cluster.running and random.random() < 0.6:
+            # Make the member need a snapshot. Until the others restart, they have compacted entries in memory.
+            write(12)
+            for other in list(cluster.running):
+                cluster.ask(other, "snapshot")
+                cluster.stop(other, "kill")
+                cluster.start(other)
         cluster.start(id)
     write(7)
     cluster.check_all()
