@@ -14,7 +14,7 @@ from ...errors import RaftError, StorageError, StoreFullError
 from ...runtime.fs import DISK_FULL, sync_directory, sync_file
 from .._crc64 import crc64
 from ..base import SnapshotMeta, SnapshotSink
-from .meta import META, REMEDY, STATE, encode_meta, open_file, temporary_path
+from .meta import META, REMEDY, STATE, drop, encode_meta, open_file, temporary_path
 from .reader import PIECE_BYTES, ExpectedFile, open_checked
 
 _UNBUFFERED_BYTES = 64 * 1024
@@ -176,8 +176,9 @@ class FileSink(SnapshotSink):
             self._close_file()
         if self._renamed:  # The rename may not be durable.
             with suppress(OSError):
-                os.rename(self._folder, self._unfinished)
-        shutil.rmtree(self._unfinished, ignore_errors=True)
+                drop(self._folder)
+        else:
+            shutil.rmtree(self._unfinished, ignore_errors=True)
 
     def _close_file(self) -> None:
         fd, self._fd = self._fd, None

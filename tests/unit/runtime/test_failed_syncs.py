@@ -11,17 +11,19 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from pyraft import Log, LogType
+from pyraft import Configuration, Log, LogType, StorageError
 from pyraft.logstore import LMDBStore
 from pyraft.runtime import fs
+from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import SqliteFSM
+from pyraft.transport import InmemNetwork, InmemTransport
 
 DATABASE = "state-1.sqlite"
 MERGED_BYTES = 2 << 20  # A commit of this size merges the WAL into the database.
 
 
 @contextmanager
-def failing_sync(path):
+def failing_sync(path, error=OSError):
     """Expect the block to raise, because a sync of ``path`` fails."""
     real = os.fsync
 
@@ -30,7 +32,7 @@ def failing_sync(path):
             raise OSError(errno.EIO, "failed sync")
         real(fd)
 
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(OSError, match="failed sync"):
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(error, match="failed sync"):
         patch.setattr(os, "fsync", fsync)
         yield
 
@@ -179,3 +181,12 @@ def test_current_is_written_again_before_the_older_database_is_deleted(tmp_path,
     assert (tmp_path / DATABASE).exists()
     rows.open(str(tmp_path))
     assert not (tmp_path / DATABASE).exists()
+
+
+def test_snapshot_keeps_its_files_while_the_disk_may_have_its_final_name(tmp_path):
+    store = FileSnapshotStore(tmp_path)
+    sink = store.create(1, 5, 1, Configuration.of_voters({"a": "a"}), 1, InmemTransport(InmemNetwork(), "a"))
+    with failing_sync(tmp_path / "snapshots", StorageError):
+        sink.close()
+    assert store.list() == []
+    assert list(tmp_path.glob("snapshots/*.tmp/state.bin"))
