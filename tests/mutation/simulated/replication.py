@@ -27,8 +27,8 @@ MUTANTS = [
     Mutant(
         "stale-term-append-accepted",
         "core/rpc_handlers.py",
-        "    if request.term < state.hard_state.term:",
-        "    if request.term < state.hard_state.term and request.header.id == node.id:",
+        "    if request.term < state.hard_state.term or",
+        "    if request.term < state.hard_state.term and request.header.id == node.id or",
         "Figure 2, AppendEntries, step 1: a request from an earlier term is rejected",
     ),
     Mutant(
