@@ -102,9 +102,9 @@ class ClientFuture(RaftFuture[T]):
         super()._mark_exception_retrieved()
 
     def __del__(self) -> None:
-        if self._is_done and self._exception is not None and not self._is_retrieved:
+        if self._is_done and self._stored_error is not None and not self._is_retrieved:
             _log.warning(
-                "%s failed, and its error was never retrieved: %r", self._description, self._exception
+                "%s failed, and its error was never retrieved: %r", self._description, self._stored_error
             )
 
 

@@ -254,7 +254,7 @@ def test_completion_racing_with_one_in_progress_loses():
 
     class Interrupted(RaftFuture):
         def __setattr__(self, name, value):
-            if name == "_result" and not second:
+            if name == "_stored_result" and not second:
                 second.append(self.try_set_result("second"))
             super().__setattr__(name, value)
 

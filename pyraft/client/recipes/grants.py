@@ -865,8 +865,8 @@ class AcquireFuture(ClientFuture[T]):
             self._release_result()
 
     def _release_result(self) -> None:
-        if self._is_done and isinstance(self._result, Hold):
-            self.request.tracker.release_unused(self._result)
+        if self._is_done and isinstance(self._stored_result, Hold):
+            self.request.tracker.release_unused(self._stored_result)
 
     def __await__(self) -> Generator[Any, None, T]:
         self._is_used = True
@@ -874,9 +874,13 @@ class AcquireFuture(ClientFuture[T]):
         try:
             return (yield from super().__await__())
         except BaseException as error:
-            if not self._is_done or error is not self._exception:  # The awaiting task was canceled.
+            is_canceled = not self._is_done or error is not self._stored_error
+            if is_canceled and not self._is_claimed:  # Another reader may be using the grant.
                 self.abandon()
             raise
+
+    def __copy__(self) -> AcquireFuture[T]:
+        return self  # The finalizer of an unread copy would release the grant.
 
     def __del__(self) -> None:
         super().__del__()
@@ -888,8 +892,9 @@ class AcquireFuture(ClientFuture[T]):
         if not self._is_done:
             # A finalizer must not take a lock, so the timer thread does the work.
             self.request.tracker.context.timers.call_soon(self.abandon)
-        elif isinstance(self._result, Hold):
-            self._result.forget()
+        elif isinstance(self._stored_result, Hold):
+            self._is_abandoned = True  # Another finalizer in the same cycle may still call ``result``.
+            self._stored_result.forget()
         if not is_used:
             warnings.warn(
                 f"{self._description}: the future was dropped unused, so nothing is held. Call .result() on "

@@ -272,7 +272,7 @@ def test_future_whose_result_changes_is_detected(busy):
     busy.run(0.2)
     assert future.done()
 
-    future._result = "something else"
+    future._stored_result = "something else"
     busy.checker.futures.check_all()
 
     assert_violation(busy, "I11", "to 'something else'")

@@ -499,7 +499,9 @@ def test_equal_commands_are_never_confused_or_repeated_under_faults(seed):
         for submitted in calls.values():
             positions = []
             for command, future in submitted:
-                error = future._exception if future is not None and future.done() else OutcomeUnknownError()
+                error = (
+                    future._stored_error if future is not None and future.done() else OutcomeUnknownError()
+                )
                 if error is None:
                     positions.append(future.result())
                     assert items[positions[-1] - 1] == command
