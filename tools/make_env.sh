@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: tools/make_env.sh <folder> [<interpreter> [demo | lowest | integrations]]
-# Create the virtual environment with the first Python that runs, is recent enough and has
+# Create the virtual environment with the newest Python that runs, is recent enough and has
 # venv. Each candidate is probed, because version managers leave shims on PATH for versions
 # that are not active.
 set -eu
@@ -23,22 +23,28 @@ if [ -n "$wanted" ]; then
     exit 1
 fi
 
-names='python3.14 python3.13 python3.12 python3.11'
+better=-gt
 if [ "$stage" = lowest ]; then # old releases of the dependencies have no wheels for new Pythons
-    names='python3.11 python3.12 python3.13 python3.14'
+    better=-lt
 fi
 
-for name in $names python3 python; do
+best=
+for pattern in 'python3.[1-9][0-9]' python3 python; do
     # Try every directory on PATH: a broken shim may shadow a working interpreter.
     IFS=:
     for folder in $PATH; do
-        unset IFS
-        candidate=${folder:-.}/$name
-        if [ -x "$candidate" ] && works "$candidate"; then
-            exec "$candidate" "${0%.sh}.py" "$venv" ${stage:+"$stage"}
-        fi
+        for candidate in "${folder:-.}"/$pattern; do
+            if [ -z "$best" ] || test "${candidate##*.}" "$better" "${best##*.}"; then
+                works "$candidate" || continue
+                best=$candidate
+                case $pattern in python3 | python) break 2 ;; esac # these names have no version to compare
+            fi
+        done
     done
     unset IFS
+    if [ -n "$best" ]; then
+        exec "$best" "${0%.sh}.py" "$venv" ${stage:+"$stage"}
+    fi
 done
 
 echo "Python 3.11 or newer with venv and ensurepip was not found. Install it (on Debian and" \

@@ -119,6 +119,7 @@ def test_broken_python_is_skipped(tmp_path):
 
 def test_newest_supported_python_is_preferred_except_for_the_lowest_dependency_versions(tmp_path):
     versions = re.findall(r"Python :: (3\.\d+)", setup_cfg()["metadata"]["classifiers"])
+    versions.append("3.42")  # A release that does not exist yet.
     pythons = [program(tmp_path / v / f"python{v}", 'test "$1" = -c || echo "$0 $*"') for v in versions]
     path = [python.parent for python in pythons]
 
