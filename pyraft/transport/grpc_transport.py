@@ -95,6 +95,7 @@ _NEVER_CONNECTED = (
     "failed to connect to all addresses",
     "connections to all backends failing",
     "DNS resolution",
+    "errors resolving",
 )
 """Prefixes of the gRPC errors that mean a request was never sent. After any other error, it may have arrived."""
 _TOO_MANY_CALLS = "Concurrent RPC limit exceeded"

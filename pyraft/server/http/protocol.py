@@ -21,6 +21,7 @@ import re
 import resource
 import socket
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -92,7 +93,8 @@ class HttpProtocol(HttpToolsProtocol):
         if accepted is not None and accepted.family in (socket.AF_INET, socket.AF_INET6):
             # asyncio sets this option only on sockets that it creates. Without it, a body is delayed by 40 ms
             # after its headers.
-            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with suppress(OSError):  # On macOS, this fails after a reset, which the first read then reports.
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if len(self.connections) >= MAX_CONNECTIONS or self._descriptor >= _descriptor_limit():
             self._is_rejected = self._is_over_limit = True
             self.transport = transport

@@ -32,7 +32,8 @@ class ExitProbe:
                 while connection.receive(_TIMEOUT) and self._runtime.now() < deadline:
                     pass  # A gRPC server sends its settings first.
             except OSError as error:
-                if error.errno not in (errno.ECONNRESET, errno.ENOTCONN):  # An early reset causes the latter.
+                # An early reset causes ENOTCONN on Linux, and EINVAL on macOS.
+                if error.errno not in (errno.ECONNRESET, errno.ENOTCONN, errno.EINVAL):
                     return isinstance(error, ConnectionRefusedError)
             finally:
                 connection.close()
