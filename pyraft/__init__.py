@@ -253,12 +253,15 @@ if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
     def __getattr__(name: str) -> object:
         from importlib import import_module
 
-        if name in __all__:
-            value = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME.get(name, 'errors')}"), name)
-            globals()[name] = value  # later lookups bypass __getattr__
-            return value
-        if name in _MODULES:
-            return import_module(f"{__name__}.{name}")
+        try:  # like runtime.lazy.load_module, which is out of reach if its own package fails to load
+            if name in __all__:
+                value = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME.get(name, 'errors')}"), name)
+                globals()[name] = value  # later lookups bypass __getattr__
+                return value
+            if name in _MODULES:
+                return import_module(f"{__name__}.{name}")
+        except AttributeError as error:
+            raise ImportError(f"failed to import {__name__}.{name}: {error}") from error
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

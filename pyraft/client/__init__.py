@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ..runtime.lazy import load_module
+
 if TYPE_CHECKING:
     from ..store.semaphores import DeadLetter, Holder, QueueSize
     from .client import Client
@@ -54,9 +56,7 @@ if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
         # Import late: the CLI needs only the HTTP layer, and the rest would triple its start-up time.
         if name not in _EXPORT_MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from importlib import import_module
-
-        return getattr(import_module(_EXPORT_MODULES[name], __name__), name)
+        return getattr(load_module(_EXPORT_MODULES[name], __name__), name)
 
 
 def __dir__() -> list[str]:

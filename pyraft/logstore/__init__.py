@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ..runtime.lazy import load_module
 from .base import LogStore, StableStore
 from .cache import LogCache
 from .inmem import InmemStore
@@ -21,7 +22,5 @@ if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept
 
     def __getattr__(name: str) -> object:
         if name == "LMDBStore":
-            from .lmdb_store import LMDBStore
-
-            return LMDBStore
+            return load_module(".lmdb_store", __name__).LMDBStore
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

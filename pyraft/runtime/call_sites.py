@@ -10,10 +10,12 @@ import dis
 import sys
 from types import CodeType, FrameType
 
+from .introspection import CONSTANT_LOADS
+
 CallSite = tuple[CodeType, int]
 """A code object and the offset of an instruction in it."""
 
-_SKIPPED = ("COPY", "EXTENDED_ARG", "NOP", "LOAD_CONST", "LOAD_SMALL_INT")
+_SKIPPED = ("COPY", "EXTENDED_ARG", "NOP", *CONSTANT_LOADS)
 """The instructions that can lie between a call and its test. A constant is the other operand of a comparison."""
 _TESTS = ("TO_BOOL", "UNARY_NOT", "IF_TRUE", "IF_FALSE", "COMPARE_OP")
 """Parts of the names of the instructions that test a value. The full names differ between Python versions."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dis import Instruction, get_instructions
 from itertools import pairwise
@@ -15,6 +15,7 @@ _DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
 """Code that uses one of these names can assign attributes whose names do not appear in it."""
 
 _LIBRARIES = sys.stdlib_module_names | {"pyraft"}
+CONSTANT_LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 _VARIABLE_LOADS = ("LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_DEREF")
 _LITERAL_TYPES: dict[str, type] = {
     "BUILD_LIST": list,
@@ -66,6 +67,26 @@ def return_type(function: Callable[..., Any]) -> Any:
     return None
 
 
+def look_up(scope: Mapping[str, Any], name: str) -> Any:
+    """Return the value of ``name`` in the dictionary of a module or class, or None if it has no value.
+
+    A lazy import is carried out, so that the result does not depend on whether this process has used the name.
+    """
+    value = scope.get(name)
+    if sys.version_info >= (3, 15):
+        from types import LazyImportType
+
+        try:
+            if type(value) is LazyImportType:
+                return value.resolve()
+            # ``lazy import package.module`` leaves no placeholder in the package.
+            if name not in scope and f"{scope.get('__name__')}.{name}" in sys.lazy_modules:
+                return getattr(sys.modules.get(scope["__name__"]), name)
+        except (ImportError, AttributeError):  # The module may exist only for type checkers.
+            return None
+    return value
+
+
 def is_library(module: str) -> bool:
     """Return whether the module of this name belongs to the standard library or to pyraft."""
     return module.partition(".")[0] in _LIBRARIES
@@ -81,13 +102,16 @@ def referenced_objects(members: Iterable[object]) -> Iterator[object]:
     for item, scope in _reachable(members):
         yield item
         if isinstance(item, CodeType):
-            found = {id(value): value for name in item.co_names if (value := scope.get(name)) is not None}
+            found = {
+                id(value): value for name in item.co_names if (value := look_up(scope, name)) is not None
+            }
             pending = list(found.values())
             while pending:
                 value = pending.pop()
                 yield value
                 if isinstance(value, type | ModuleType):
-                    inner = {id(child): child for child in map(vars(value).get, item.co_names)}
+                    children = [look_up(vars(value), name) for name in item.co_names]
+                    inner = {id(child): child for child in children}
                     pending += [child for key, child in inner.items() if key not in found]
                     found |= inner
 
@@ -120,7 +144,7 @@ def _stored_type(value: Instruction, owner: Instruction, store: Instruction) -> 
     # At a jump target, the value may come from another branch, as in ``self.name = value or []``.
     if owner.opname not in _VARIABLE_LOADS or owner.is_jump_target or store.is_jump_target:
         return object
-    if value.opname in ("LOAD_CONST", "LOAD_SMALL_INT"):
+    if value.opname in CONSTANT_LOADS:
         return type(value.argval)
     return _LITERAL_TYPES.get(value.opname, object)
 
@@ -142,7 +166,7 @@ def _reachable(members: Iterable[object]) -> Iterator[tuple[object, dict[str, An
         inner: list[object] = []
         yield item, scope
         if isinstance(item, CodeType):
-            called = [scope.get(name) for name in item.co_names]
+            called = [look_up(scope, name) for name in item.co_names]
             inner = [*item.co_consts, *(value for value in called if isinstance(value, FunctionType))]
         elif isinstance(item, FunctionType):
             scope = item.__globals__

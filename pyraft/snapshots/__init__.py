@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ..runtime.lazy import load_module
 from .base import SnapshotMeta, SnapshotSink, SnapshotStore
 from .discard import DiscardSnapshotStore
 from .inmem import InmemSnapshotStore
@@ -28,7 +29,5 @@ if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept
 
     def __getattr__(name: str) -> object:
         if name == "FileSnapshotStore":
-            from .file_store import FileSnapshotStore
-
-            return FileSnapshotStore
+            return load_module(".file_store", __name__).FileSnapshotStore
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ..runtime.lazy import load_module
 from . import commands, extensions
 from .calls import command, encode_call, query
 from .changes import Changes, Entry, Page, Sizes
@@ -29,9 +30,7 @@ else:
     def __getattr__(name: str) -> object:
         # Some builds of Python have no sqlite3 module, and the other state machines do not need it.
         if name == "SqliteFSM":
-            from .sqlite.fsm import SqliteFSM
-
-            return SqliteFSM
+            return load_module(".sqlite.fsm", __name__).SqliteFSM
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

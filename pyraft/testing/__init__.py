@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
+from ..runtime.lazy import load_module
 from .check_fsm import check_fsm
 from .check_log_store import check_log_store
 from .check_snapshot_store import check_snapshot_store
@@ -59,8 +59,8 @@ if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept
         for path, names in _NAMES_BY_MODULE.items():
             # ``import pyraft.testing`` also gives access to submodules such as ``pyraft.testing.faults``.
             if name in names or name == path.partition(".")[0]:
-                module = import_module(f"{__name__}.{path}")
-                return getattr(module, name) if name in names else import_module(f"{__name__}.{name}")
+                module = load_module(f"{__name__}.{path}")
+                return getattr(module, name) if name in names else load_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

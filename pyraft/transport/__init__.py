@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ..runtime.lazy import load_module
 from .base import Transport
 
 if TYPE_CHECKING:
@@ -44,6 +45,4 @@ if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept
         module = _LAZY_MODULES.get(name)
         if module is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from importlib import import_module
-
-        return getattr(import_module(f"{__name__}.{module}"), name)
+        return getattr(load_module(f"{__name__}.{module}"), name)

@@ -150,11 +150,9 @@ CONFINED = {
         "embedding.protocol",
         "embedding.supervisor",  # Locates the application without importing it.
         "cli.serve",  # Imports the state machine that --fsm names.
-        "client",
         "runtime.compiled",
-        "logstore",
-        "snapshots",
-        "transport",
+        "runtime.lazy",
+        "transport._grpc",
         "testing",
     ],
 }

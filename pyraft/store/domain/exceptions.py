@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import builtins
 import decimal
-import sys
 from contextlib import suppress
 from typing import Any
 
@@ -84,7 +83,10 @@ def for_remote_caller(error: BaseException, types: TypeTable) -> BaseException:
         if kind is None and "DecimalException" in names:
             kind = _DECIMAL_ERRORS.get(name)
         if kind is None and "sqlite_errorcode" in attributes and name.endswith("Error"):
-            kind = getattr(sys.modules.get("sqlite3"), name, None)  # Python may be built without it.
+            with suppress(ImportError):  # Python may be built without it.
+                import sqlite3  # The application may have imported it lazily.
+
+                kind = getattr(sqlite3, name, None)
         if kind is not None and _can_combine(kind):
             with suppress(Exception):  # The class cannot be subclassed, so try its base.
                 added = {key: item for key, item in constant_defaults(kind).items() if key not in packed}

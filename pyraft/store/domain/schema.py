@@ -24,6 +24,7 @@ from ...errors import ConfigError
 from ...runtime.introspection import (
     annotations_of,
     is_library,
+    look_up,
     names_nothing,
     referenced_classes,
     referenced_objects,
@@ -316,7 +317,7 @@ def _resolved(hint: Any, name: str) -> Any:
 
 def _look_up(dotted: str, scope: Mapping[str, Any]) -> Any:
     first, *rest = dotted.split(".")
-    found = scope.get(first)
+    found = look_up(scope, first)
     for name in rest:
         if isinstance(found, ModuleType | type) and not (isinstance(found, type) and issubclass(found, Enum)):
             found = getattr(found, name, None)
