@@ -69,7 +69,7 @@ from .messages import OLDEST_ACCEPTED_PROTOCOL_VERSION
 from .observers import LeadershipChanges, Observer
 from .runtime.compiled import is_compiled
 from .runtime.fs import check_directory_path
-from .runtime.process import ForkGuard, check_gil_enabled, check_threads_not_patched
+from .runtime.process import ForkGuard, check_gil_enabled, check_threads_not_patched, check_unix
 from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .snapshots.inmem import InmemSnapshotStore
@@ -175,6 +175,7 @@ class Raft(Generic[_FSM_co]):
     ) -> None:
         _check_components(config, fsm, log_store, stable_store, snapshot_store, transport)
         if runtime is None:
+            check_unix()
             check_threads_not_patched()
             # Check this late, because importing a store or a transport may have enabled the GIL.
             check_gil_enabled()
@@ -265,6 +266,7 @@ class Raft(Generic[_FSM_co]):
             StorageError: If the directory is in use, corrupt or not writable, or a part of the data is lost.
             TransportError: If the server cannot listen on the address.
         """
+        check_unix()
         # Check this first, because opening the stores and the transport may already wait for a thread.
         check_threads_not_patched()
         from ._open import open_components

@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 from ..client.http.retry import error_text
 from ..errors import ConfigError, SnapshotFailedError, StoreFullError
+from ..runtime.process import IS_UNIX
 from ..snapshots.backup_file import check_backup, read_backup, save_backup
 from ..snapshots.base import SnapshotMeta
 from .cluster import EXIT_CODES, ClusterClient, exit_code_for
@@ -115,6 +116,8 @@ def _database_copier(name: str) -> Callable[[], BinaryIO] | None:
     path = find_database(name)
     if path is None:
         return None
+    if not IS_UNIX:  # The copy is written to a file that has already been unlinked.
+        raise ExitError(USAGE, "importing an SQLite database is not supported on Windows; run this on Linux")
 
     def copy() -> BinaryIO:
         try:

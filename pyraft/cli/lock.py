@@ -32,7 +32,6 @@ from .output import print_safely, strip_quotes
 _TERMINATE_FRACTION, _KILL_FRACTION = 0.4, 0.1
 """The fractions of the ttl that remain when the program receives SIGTERM and SIGKILL, respectively."""
 _POLL_INTERVAL = 0.02
-_FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 def open_client(options: Namespace, ttl: float) -> Client:
@@ -148,7 +147,7 @@ def _forward_signals(channel: socket.socket) -> Iterator[None]:
     """Forward signals to the program, including those that arrive while it starts."""
     previous = {
         number: signal.signal(number, lambda number, frame: _send(channel, f"signal {number:d}"))
-        for number in _FORWARDED
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
     }
     try:
         yield

@@ -13,12 +13,16 @@ from typing import Any
 
 from .. import __version__
 from ..runtime.durations import EXAMPLES, parse_seconds
+from ..runtime.process import IS_UNIX
 from .cluster import DEFAULT_SERVERS, TLS_VARIABLES
-from .exit_codes import UNKNOWN, ExitError
+from .exit_codes import UNKNOWN, USAGE, ExitError
 from .output import discard_output, ensure_standard_streams, print_safely, printable
 
 _DASHES_PLACEHOLDER = "\0--"
 """A placeholder for ``--``. It cannot collide with a real argument, which never contains a NUL."""
+
+_UNIX_MODULES = ("serve", "dev", "offline", "data.check", "recover", "lock")
+"""The modules of the commands that open a data directory, or that control a process group."""
 
 _Add = Callable[..., argparse.ArgumentParser]
 
@@ -37,6 +41,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parse(sys.argv[1:] if arguments is None else arguments)
     module, _, name = options.run.partition(":")
     try:
+        if module in _UNIX_MODULES and not IS_UNIX:
+            raise ExitError(
+                USAGE,
+                f"`pyraft {name}` requires Unix and is not supported on Windows. Run it on Linux, for example "
+                "in WSL or a container",
+            )
         code: int = getattr(import_module(f".{module}", __package__), name)(options)
         return code
     except ExitError as exit_error:

@@ -89,7 +89,7 @@ class Client:
             token: The bearer token, if the servers require one.
 
         Raises:
-            ConfigError: An argument is invalid.
+            ConfigError: An argument is invalid, or Python runs without the GIL.
         """
         servers = split_servers(servers)  # An iterator could be read only once.
         addresses = [*map(str, parse_endpoints(servers))]

@@ -24,7 +24,7 @@ from ..errors import (
 )
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime, checked_timeout
 from ..runtime.durations import EXAMPLES, Duration
-from ..runtime.process import is_before_uwsgi_fork
+from ..runtime.process import check_gil_enabled, is_before_uwsgi_fork
 from ..store.commands import MAX_DELAY
 from ..store.extensions import LONGEST_TTL
 from . import exit as exit_hooks
@@ -125,6 +125,7 @@ class ClientContext:
         Raises:
             ConfigError: A setting is invalid.
         """
+        check_gil_enabled()
         if not isinstance(follow, bool):
             raise ConfigError(f"follow must be True or False, got {follow!r:.80}")
         self.runtime = runtime

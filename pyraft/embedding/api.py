@@ -20,7 +20,7 @@ from ..errors import ConfigError
 from ..runtime import checked_timeout
 from ..runtime.durations import Duration, to_seconds
 from ..runtime.fs import check_directory_path
-from ..runtime.process import is_before_uwsgi_fork
+from ..runtime.process import check_unix, is_before_uwsgi_fork
 from .attachment import MemberAttachment
 from .protocol import MEMBER_SOCKET, PARTS, Message, Request, real_paths
 
@@ -105,6 +105,7 @@ def embed(
         TransportError: The member cannot listen on its address.
         NodeFailedError: The member died while starting, or did not start in time.
     """
+    check_unix()
     check_directory_path(directory)
     if type(store) is not bool:
         raise ConfigError(f"store must be True or False, got {store!r:.80}")

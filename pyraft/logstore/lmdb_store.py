@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 import os
-import resource
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -34,6 +33,7 @@ from ..errors import (
 )
 from ..log import Log
 from ..runtime.fs import check_directory_path, check_utf8_path, network_file_system
+from ..runtime.process import IS_UNIX, check_unix
 from ._lmdb.database import Database, LogContent, with_tail
 from ._lmdb.directory import IDENTITY, FileMonitor, StoreDirectory
 from ._lmdb.environment import Environment, Transaction, checked_map_size
@@ -49,6 +49,9 @@ from ._lmdb.records import (
     stable_record,
 )
 from .base import LogStore, StableStore
+
+if IS_UNIX:
+    import resource
 
 _log = logging.getLogger(__name__)
 
@@ -99,6 +102,7 @@ class LMDBStore(LogStore, StableStore):
             StorageError: The directory is in use, or cannot be read or written.
             CorruptStoreError: Files are missing, truncated or corrupt.
         """
+        check_unix()
         if map_size == DEFAULT_MAP_SIZE:
             map_size = _default_map_size()
         check_directory_path(path)

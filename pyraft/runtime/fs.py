@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 import sys
@@ -12,6 +11,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ..errors import ConfigError, StorageError, StoreFullError
+from .process import IS_UNIX
+
+if IS_UNIX:
+    import fcntl
 
 DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -185,7 +188,7 @@ def adopt_file(fd: int, rewrite_bytes: int) -> None:
         rewrite_bytes: The length of the part at the start of the file that must be durable as it is then read.
     """
     sync_file(fd)
-    if hasattr(os, "posix_fadvise"):
+    if sys.platform != "darwin" and hasattr(os, "posix_fadvise"):
         # A cached page also remembers its place on the disk, whose allocation may be what has failed.
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     # The kernel is free to ignore that advice.
@@ -213,7 +216,7 @@ def sync_directory(path: Path) -> None:
 
 def sync_file(fd: int) -> None:
     """Flush the data written to ``fd`` to stable storage, so that it survives a power failure."""
-    full_fsync = getattr(fcntl, "F_FULLFSYNC", None)
+    full_fsync = getattr(fcntl, "F_FULLFSYNC", None) if IS_UNIX else None
     if full_fsync is not None:  # on macOS, fsync does not flush the drive's write cache
         try:
             fcntl.fcntl(fd, full_fsync)

@@ -18,6 +18,13 @@ from contextlib import suppress
 
 from ..errors import ConfigError, ForkedProcessError
 
+try:
+    import fcntl  # noqa: F401
+except ImportError:
+    IS_UNIX = False
+else:
+    IS_UNIX = True
+
 _forks = 0
 _MADV_WIPEONFORK = 18  # From <sys/mman.h> of Linux 4.14 or later. The mmap module lacks it.
 
@@ -94,6 +101,15 @@ def is_before_uwsgi_fork() -> bool:
         return False
     # Mules and spoolers have no worker ID either. Without a master, the first worker forks the others.
     return bool(uwsgi.masterpid() == os.getpid() if uwsgi.masterpid() else uwsgi.numproc > 1)
+
+
+def check_unix() -> None:
+    """Raise ConfigError if the platform lacks the file locks and socket options that a server needs."""
+    if not IS_UNIX:
+        raise ConfigError(
+            "a server requires Unix and is not supported on Windows. Run it on Linux, for example in WSL or a "
+            "container. Windows programs can use a cluster through pyraft.Client"
+        )
 
 
 def check_threads_not_patched() -> None:

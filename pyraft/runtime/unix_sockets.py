@@ -15,6 +15,8 @@ _MAX_PATH_BYTES = 103
 
 def connect_unix(path: str, timeout: float) -> socket.socket:
     """Connect to the socket at ``path``, or raise ``OSError``."""
+    if not hasattr(socket, "AF_UNIX"):
+        raise OSError(errno.EAFNOSUPPORT, "this platform has no Unix sockets; use a host:port address")
     sock = socket.socket(socket.AF_UNIX)
     try:
         sock.settimeout(timeout)

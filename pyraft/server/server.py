@@ -31,7 +31,7 @@ from ..raft import RaftInternals
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
 from ..runtime.durations import Duration
 from ..runtime.fs import make_directory
-from ..runtime.process import check_sockets_not_patched, check_threads_not_patched
+from ..runtime.process import check_sockets_not_patched, check_threads_not_patched, check_unix
 from ..runtime.unix_sockets import listen_unix
 from ..status import RaftState
 from ..store import Sessions, Store
@@ -146,6 +146,7 @@ class Server:
             StorageError: If the data directory cannot be opened.
             TransportError: If a port cannot be bound.
         """
+        check_unix()
         _check_extra()
         _check_security_types(tls, rights, insecure)
         extra_hosts = checked_hosts(hosts)

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeAlias, cast
 from ..configuration import Configuration, Server, Suffrage, check_configuration
 from ..errors import ConfigError, RaftError, SnapshotFailedError
 from ..runtime.fs import sync_directory, sync_file
+from ..runtime.process import IS_UNIX
 from ._crc64 import crc64
 from .base import SnapshotMeta
 
@@ -169,8 +170,12 @@ def save_backup(
                 _lock(file.fileno())
                 write_backup(meta, state, cast(BinaryIO, file), check)
                 sync_file(file.fileno())
+                if not IS_UNIX:  # Windows cannot rename an open file. On Unix, closing would unlock it.
+                    file.close()
                 os.replace(file.name, target)
             except BaseException:
+                with suppress(OSError):
+                    file.close()
                 with suppress(OSError):
                     os.unlink(file.name)
                 raise
@@ -178,6 +183,8 @@ def save_backup(
         raise SnapshotFailedError(
             f"failed to write the backup {os.fspath(path)!r} (any existing file is unchanged): {error}"
         ) from error
+    if not IS_UNIX:  # Windows cannot open a directory to sync it.
+        return
     try:
         sync_directory(target.parent)
     except OSError as error:

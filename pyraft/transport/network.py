@@ -19,7 +19,7 @@ from ..configuration import Server
 from ..errors import ConfigError, RaftError, TransportError
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse
 from ..runtime.executor import DaemonExecutor
-from ..runtime.process import check_sockets_not_patched, check_threads_not_patched
+from ..runtime.process import check_sockets_not_patched, check_threads_not_patched, check_unix
 from ..runtime.threads import Runtime, ThreadRuntime
 from ._tcp.exit_probe import ExitProbe
 from .base import IncomingRpc, RpcHandler, SnapshotSource, Transport
@@ -64,6 +64,7 @@ class NetworkTransport(Transport, Generic[C]):
             name: The prefix for the names of the worker threads.
             max_workers: The maximum number of worker threads.
         """
+        check_unix()
         check_threads_not_patched()
         self._runtime: Runtime = ThreadRuntime()
         self._lock = self._runtime.lock()

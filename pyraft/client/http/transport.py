@@ -47,7 +47,8 @@ def _close_green_connections() -> None:
         connection.close()
 
 
-os.register_at_fork(after_in_child=_close_green_connections)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_green_connections)
 
 
 class Endpoint(NamedTuple):

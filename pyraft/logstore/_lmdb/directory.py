@@ -21,7 +21,6 @@ keep acknowledging writes that no restart can find. ``FileMonitor`` detects this
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import weakref
@@ -33,7 +32,11 @@ from pathlib import Path
 from ..._advice import SECOND_WORKER_HINT
 from ...errors import REJOIN, ConfigError, CorruptStoreError, StorageError
 from ...runtime.fs import disk_errors, make_directory, occupy_standard_streams, sync_directory, write_durably
+from ...runtime.process import IS_UNIX, check_unix
 from .verify import check_data_file
+
+if IS_UNIX:
+    import fcntl
 
 LOCK = "pyraft.lock"
 CREATING = "pyraft.creating"
@@ -331,6 +334,7 @@ class _FileLock:
 
     def __init__(self, path: Path, flags: int = 0, is_reader: bool = False) -> None:
         """Open the file without locking it. Readers use a shared lock and never modify the file."""
+        check_unix()
         self._path = path
         self._is_reader = is_reader
         self._fd: int | None = None  # Set first, because __del__ runs even if the open fails.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import io
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO
@@ -95,7 +96,7 @@ def open_checked(file: io.FileIO, expected: ExpectedFile, *, evict: bool = False
 class _CheckedFile(io.RawIOBase):
     def __init__(self, file: io.FileIO, expected: ExpectedFile, evict: bool) -> None:
         self._file = file
-        self._evict = evict and hasattr(os, "posix_fadvise")
+        self._evict = evict
         self._evicted = 0
         self._verify = expected.make_verifier()
         self._path = expected.path
@@ -129,6 +130,6 @@ class _CheckedFile(io.RawIOBase):
     def _evict_behind(self) -> None:
         # The range is aligned, because the kernel keeps a large page that it covers only in part.
         end = self._file.tell() // _EVICT_BYTES * _EVICT_BYTES
-        if end > self._evicted:
+        if sys.platform == "linux" and end > self._evicted:
             os.posix_fadvise(self._file.fileno(), self._evicted, end - self._evicted, os.POSIX_FADV_DONTNEED)
             self._evicted = end

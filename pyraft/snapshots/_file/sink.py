@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -147,7 +148,7 @@ class FileSink(SnapshotSink):
         _write_all(self._fd, data)
         self._crc = crc64(data, self._crc)
         self._size += len(data)
-        if self._size - self._written_back >= _WRITEBACK_BYTES and hasattr(os, "posix_fadvise"):
+        if sys.platform == "linux" and self._size - self._written_back >= _WRITEBACK_BYTES:
             # On dirty pages, this starts the writeback and evicts nothing. Without it, the final fsync would
             # write gigabytes at once, and the log's fsyncs would wait behind it.
             with suppress(OSError):

@@ -130,7 +130,7 @@ def _work(connection: Connection[Any, Any], number: int, options: ScenarioOption
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     logging.disable(logging.WARNING)  # keep errors enabled, because the checker inspects them
-    if hasattr(os, "sched_setaffinity"):
+    if sys.platform == "linux":
         cpus = sorted(os.sched_getaffinity(0))
         # Give each worker its own CPU, or two simulations might pin themselves to the same one.
         os.sched_setaffinity(0, {cpus[number % len(cpus)]})

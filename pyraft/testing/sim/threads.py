@@ -90,7 +90,7 @@ def tune_current_thread() -> None:
 def _pin_current_thread() -> None:
     """Pin the calling thread to one CPU, which makes token passing 3 to 14 times faster."""
     global _cpu
-    if not hasattr(os, "sched_setaffinity"):
+    if sys.platform != "linux":
         return
     if _cpu is None:
         cpus = sorted(os.sched_getaffinity(0))
@@ -107,7 +107,7 @@ def _use_batch_scheduling() -> None:
     Otherwise the woken thread preempts it, finds the GIL held, and yields the CPU again, which takes three
     context switches instead of one.
     """
-    if hasattr(os, "sched_setscheduler") and os.sched_getscheduler(0) == os.SCHED_OTHER:
+    if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
         with suppress(OSError):  # a container may forbid this, which only costs speed
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
@@ -123,7 +123,7 @@ def one_cpu() -> Iterator[None]:
     try:
         yield
     finally:
-        if affinity is not None:
+        if sys.platform == "linux" and affinity is not None:
             os.sched_setaffinity(0, affinity)
 
 
