@@ -12,6 +12,7 @@ from pyraft.core.install_snapshot import on_install_snapshot
 from pyraft.core.roles.base import RoleName, handle_timeout_now
 from pyraft.core.rpc_handlers import handle_heartbeat_fast, handle_request, on_append_entries, on_request_vote
 from pyraft.core.rules.election import HardState, LogPosition
+from pyraft.core.snapshot.received import ReceivedSnapshots
 from pyraft.core.state.node_state import RaftState
 from pyraft.errors import UnsupportedProtocolError
 from pyraft.log import LogType
@@ -221,7 +222,7 @@ def receiver(drawn, committed=0, store=None, **how):
     store = stored(drawn) if store is None else store
     node = server(term=5, store=store, **how)
     node.state.commit_index = committed
-    node.snapshots = SimpleNamespace(opener=lambda meta: None)
+    node.snapshots = SimpleNamespace(opener=lambda meta: None, received=ReceivedSnapshots(None))
     node.restored = []
     node.fsm.restore = lambda meta, open: node.restored.append(meta.index)
     return node

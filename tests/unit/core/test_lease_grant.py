@@ -152,11 +152,11 @@ def test_server_without_grants_votes_immediately_after_restart():
 
 def test_no_grant_is_made_unless_its_duration_is_persisted():
     store = FailingStore()
-    node = server("", store=store, lease_reads=True)
+    node = server("", term=1, store=store, lease_reads=True)
     store.error = OSError("gone")
 
     with pytest.raises(StorageError):
-        asked(node, term=0)
+        asked(node, term=1)
 
     assert node.lease_grant is not None and not node.lease_grant.forbids("s2")
 
