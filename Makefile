@@ -19,12 +19,14 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-fast test-tcp test-lowest test-newest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads faults power-loss interop integrations format proto docs bench bench-peers bench-all bench-compare bench-on-disk env clean
+.PHONY: help demo test test-slow test-all test-fast test-tcp test-lowest test-newest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads faults power-loss interop integrations format proto docs bench bench-peers bench-all bench-compare bench-on-disk env clean
 .SUFFIXES:
 
 help:
 	@echo 'make demo         run three servers, stop the leader, and watch the failover'
-	@echo 'make test         run all tests           (ARGS="-k election -x" is passed to pytest)'
+	@echo 'make test         run the quick tests in two minutes (ARGS="-k election -x" is passed to pytest)'
+	@echo 'make test-slow    run all other tests (about twelve minutes)'
+	@echo 'make test-all     run both parts'
 	@echo 'make test-fast    run the unit tests and a few simulated seeds (about a minute)'
 	@echo 'make test-tcp     run the integration tests over TCP (two minutes)'
 	@echo 'make test-lowest  run some tests with the lowest supported dependency versions (about a minute)'
@@ -80,7 +82,14 @@ demo: $(RUNS)
 # Five workers per two CPUs, because many tests spend their time waiting for other processes.
 WORKERS = $$(($$(getconf _NPROCESSORS_ONLN) * 5 / 2))
 
+# tests/support/parts.py defines the two parts. The quick tests wait less, so they need fewer workers.
 test: $(STAMP)
+	$(VENV_PY) -m pytest -n $$(($$(getconf _NPROCESSORS_ONLN) + 1)) --dist worksteal --part=quick $(ARGS)
+
+test-slow: $(STAMP)
+	$(VENV_PY) -m pytest -n $(WORKERS) --dist worksteal --part=slow $(ARGS)
+
+test-all: $(STAMP)
 	$(VENV_PY) -m pytest -n $(WORKERS) --dist worksteal $(ARGS)
 
 # Unit tests and a few simulated seeds, without real clusters. Takes about a minute on two cores.
@@ -98,7 +107,7 @@ LOWEST_VENV ?= .venv-lowest
 LOWEST_TESTS = tests/unit/store/test_commands.py tests/unit/store/test_store.py tests/unit/store/test_value_limits.py \
     tests/unit/transport/test_grpc_codec.py tests/unit/transport/test_tcp_codec.py \
     tests/integration/storage/test_lmdb_store.py tests/integration/transport/test_grpc_transport.py \
-    tests/integration/transport/test_network_transports.py \
+    tests/integration/transport/test_network_transports.py tests/integration/transport/test_undelivered_requests.py \
     tests/integration/transport/test_grpc_snapshots.py tests/integration/server/test_http.py \
     tests/integration/server/test_http_watches.py tests/integration/server/test_direct_requests.py \
     tests/integration/server/test_limits.py tests/integration/server/test_metrics.py \
@@ -113,7 +122,8 @@ test-lowest:
 # Files are also selected by what they mention, so that a new test cannot be left out.
 NEWEST_PATHS = tests/unit tests/integration/client tests/e2e/embedding tests/project/test_imports.py \
     tests/sim/smoke/test_digests.py tests/integration/server/test_forked_children.py \
-    tests/integration/server/test_stopping_leader.py
+    tests/integration/server/test_stopping_leader.py tests/integration/transport/test_undelivered_requests.py \
+    tests/paper tests/hashicorp tests/integration/lifecycle/test_processes.py
 NEWEST_TOPICS = [Ss]qlite|SQLite|Replicated|support\.(orders|shop)|embed|\bClient\b|ServiceCluster|(server|leader|follower|])\.client\(
 NEWEST_TESTS = $(sort $(shell find $(NEWEST_PATHS) -name 'test_*.py'; \
     grep -rlE '$(NEWEST_TOPICS)' --include='test_*.py' --exclude-dir=adapters tests))
@@ -129,6 +139,7 @@ lint: $(STAMP)
 
 types: $(STAMP)
 	$(VENV_PY) -m mypy
+	$(VENV_PY) -m mypy --platform darwin --cache-dir .mypy_cache/darwin
 
 layers: $(STAMP)
 	$(VENV_PY) -m pytest -q tests/project/test_import_layers.py
@@ -168,11 +179,11 @@ mutants: $(STAMP)
 planted: $(STAMP)
 	$(VENV_PY) -m tests.mutation.planted $(ARGS)
 
-# A longer run of the workloads that make test runs for a few seconds.
+# A longer run of the workloads that make test-slow runs for a few seconds.
 workloads: $(STAMP)
 	$(VENV_PY) -m tests.e2e.workloads $(ARGS)
 
-# Runs in unprivileged namespaces. make test runs three of the scenarios, without judging their times.
+# Runs in unprivileged namespaces. make test-slow runs three of the scenarios, without judging their times.
 faults: $(STAMP)
 	$(VENV_PY) -m tests.e2e.faults $(ARGS)
 
@@ -180,7 +191,7 @@ faults: $(STAMP)
 power-loss: $(STAMP)
 	$(VENV_PY) -m tests.e2e.power_loss $(ARGS)
 
-# Includes the long tests that make test skips. Fails instead of skipping if Go is not installed.
+# Includes the long tests that make test-slow skips. Fails instead of skipping if Go is not installed.
 interop: $(STAMP)
 	INTEROP_EXTENDED=1 $(VENV_PY) -m pytest tests/e2e/interop $(ARGS)
 

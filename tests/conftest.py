@@ -7,6 +7,7 @@ import pytest
 from hypothesis import settings
 
 pytest.register_assert_rewrite("tests.support")
+pytest_plugins = ["tests.support.parts"]
 
 # These tests need other projects' packages. `make integrations` installs those and names the folders.
 collect_ignore = ["adapters"]

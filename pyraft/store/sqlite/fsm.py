@@ -8,6 +8,7 @@ import logging
 import os
 import re
 import sqlite3
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -533,7 +534,7 @@ def _copy(source: BinaryIO, path: Path) -> None:
         while chunk := source.read(CHUNK_BYTES):
             file.write(chunk)
             # Start writing to the disk now, so that the final flush is short.
-            if hasattr(os, "posix_fadvise"):
+            if sys.platform == "linux":
                 os.posix_fadvise(file.fileno(), file.tell() - len(chunk), len(chunk), os.POSIX_FADV_DONTNEED)
         size = file.tell()
         file.seek(0)

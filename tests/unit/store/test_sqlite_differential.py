@@ -249,6 +249,7 @@ class Member(SqliteFSM):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_members_agree_with_plain_sqlite(tmp_path, seed):
     rng, seen = Generator(seed), Counter()
     with (

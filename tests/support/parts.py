@@ -1,0 +1,69 @@
+"""A pytest plugin that divides the tests between ``make test`` and ``make test-slow``.
+
+The quick part is selected by path, because importing all test files would use much of its two minutes.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+QUICK = (
+    "tests/unit/",
+    "tests/paper/",
+    "tests/hashicorp/",
+    "tests/integration/client/test_client.py",
+    "tests/integration/client/test_failover.py",
+    "tests/integration/client/test_future_misuse.py",
+    "tests/integration/membership/test_changes.py",
+    "tests/integration/server/test_http.py",
+    "tests/integration/server/test_sqlite_commands.py",
+    "tests/integration/snapshots/test_snapshots.py",
+    "tests/integration/transport/test_tcp_clusters.py",
+    "tests/e2e/cli/test_offline.py",
+    "tests/e2e/cli/test_writes.py",
+    "tests/e2e/docs/test_readme.py",
+    "tests/sim/smoke/test_digests.py",
+)
+"""The paths whose tests are quick, unless they are marked as slow."""
+
+ESSENTIAL = (
+    "tests/integration/lifecycle/test_processes.py::test_multiprocess_cluster_lifecycle_under_writes_loses_nothing",
+)
+"""The tests that belong to the quick part although they are marked as slow."""
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--part", choices=["quick", "slow"], help="run one part of the tests, unless paths or -k select tests"
+    )
+
+
+def selected_part(config):
+    is_explicit = config.args_source is pytest.Config.ArgsSource.ARGS or config.option.keyword
+    return None if is_explicit else config.option.part
+
+
+def pytest_ignore_collect(collection_path, config):
+    if selected_part(config) != "quick":
+        return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    is_needed = path.startswith(QUICK) or any(each.startswith(path) for each in QUICK + ESSENTIAL)
+    return None if is_needed else True
+
+
+def part_of(item):
+    is_quick = item.nodeid.startswith(QUICK) and not item.get_closest_marker("slow")
+    return "quick" if is_quick or item.nodeid in ESSENTIAL else "slow"
+
+
+def pytest_collection_modifyitems(config, items):
+    if part := selected_part(config):
+        config.hook.pytest_deselected(items=[item for item in items if part_of(item) != part])
+        items[:] = [item for item in items if part_of(item) == part]
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if selected_part(config) == "quick":
+        terminalreporter.write_line(
+            "These were the quick tests. `make test-slow` runs the rest, and `make test-all` runs both."
+        )
