@@ -11,6 +11,7 @@ import graphlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -188,6 +189,7 @@ def matches(module: str, patterns: list[str]) -> bool:
     return any(fnmatchcase(module, pattern) for pattern in patterns)
 
 
+@cache
 def locate(module: str, scope: str) -> tuple[int, str] | None:
     """Return the module's layer in the order of ``scope``, and the name that put it there."""
     relative = module.removeprefix(f"{scope}.")

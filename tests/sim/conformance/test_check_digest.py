@@ -71,7 +71,8 @@ def test_correct_digest_passes():
 )
 def test_wrong_digest_is_reported(factory, message):
     with pytest.raises(AssertionError, match=message):
-        check_fsm(factory, COMMANDS[::-1])
+        # An anonymous factory saves two subprocesses.
+        check_fsm(factory if factory is HashSeed else lambda: factory(), COMMANDS[::-1])
 
 
 def test_method_that_returns_something_else_only_causes_a_warning():

@@ -448,7 +448,8 @@ def test_broken_state_machine_is_rejected_with_the_violated_contract(kind, findi
     SharesItsState.sums.clear()
     contract, text = finding
     with pytest.raises(AssertionError, match=f"violates the contract {contract}: .*Contract: ") as rejected:
-        check_fsm(kind, COMMANDS)
+        # An anonymous factory saves the two subprocesses, which only one contract uses.
+        check_fsm(kind if contract == "deterministic_across_processes" else lambda: kind(), COMMANDS)
     assert type(rejected.value) is AssertionError
     assert rejected.match(f"{contract}: .*{text}.* Contract: ")
 

@@ -167,4 +167,4 @@ def test_a_correct_state_machine_passes_and_leaves_no_files(factory, tmp_path, m
 )
 def test_each_mistake_is_named(factory, message):
     with pytest.raises(AssertionError, match=message):
-        check_fsm(factory, COMMANDS)
+        check_fsm(lambda: factory(), COMMANDS)  # An anonymous factory saves two subprocesses.
