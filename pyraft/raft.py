@@ -1428,6 +1428,11 @@ class RaftInternals:
         return self._raft._state.configurations.latest_index
 
     @property
+    def cluster_id(self) -> bytes:
+        """The identity that all members of the cluster share, or ``b""`` while it is unknown. Thread-safe."""
+        return self._raft._state.cluster_id
+
+    @property
     def is_founder(self) -> bool:
         """Whether this server has been running since its cluster was created."""
         return self._context.is_founder

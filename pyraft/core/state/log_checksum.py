@@ -37,6 +37,7 @@ _MIN_POINTS_TO_THIN = 1024
 _MAX_TERM_CHECKPOINTS = 16
 _READ_BYTES = 1024 * 1024
 _POSITION = struct.Struct(">QQ")
+_ORIGIN = struct.Struct(">QI")
 _NO_CHECKPOINT = Checkpoint(0, 0, 0)
 
 
@@ -130,6 +131,17 @@ class RunningChecksum:
             return b""
         origin = [point for point in first if point.last_index == ORIGIN_INDEX < position.index]
         return encode_checksums(LogChecksums(since, (*origin, *at_position)))
+
+    def encode_origin(self) -> bytes:
+        """Encode the term and checksum of the entry at ``ORIGIN_INDEX``, or return ``b""`` if they are unknown."""
+        generation = self._generation
+        since, first = self.since, self.checkpoints[:ORIGIN_INDEX]
+        if since or generation % 2 or generation != self._generation:
+            return b""
+        for checkpoint in first:
+            if checkpoint.last_index == ORIGIN_INDEX:
+                return _ORIGIN.pack(checkpoint.term, checkpoint.value)
+        return b""
 
     def encode_for_restore(self, position: LogPosition, committed: int) -> bytes:
         """Encode the checksums for a user restore at ``position``, which is past the end of the log.

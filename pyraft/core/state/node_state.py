@@ -18,6 +18,7 @@ from ...runtime.overrides import find_override
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...status import RaftState as RaftState
 from ..rules.election import MAX_TERM, START_OF_LOG, CatchUpTarget, HardState, LogPosition
+from ..rules.log_checksum import ORIGIN_INDEX
 from ..rules.membership import Configurations
 from .checkpoint import NewerRecordError, load_checkpoint, save_checkpoint
 from .node_log import CHECKSUM_SAVE_INTERVAL, NodeLog
@@ -73,6 +74,7 @@ class NodeState:
         self.log = NodeLog(log_store, position, lineage, lambda: stable_store.get(_CHECKSUM_KEY) or b"")
         self.next_checksum_save = position.index + CHECKSUM_SAVE_INTERVAL
         self.log.check_reaches_commit(server_id)
+        self._commit_before_start = self.log.stored_commit_index()
         self.configurations = _read_configurations(log_store, self.log, snapshot)
         self.on_configuration: Callable[[], None] = lambda: None
 
@@ -96,6 +98,14 @@ class NodeState:
     def configuration(self) -> Configuration:
         """The active configuration: the latest one in the log, whether or not it is committed."""
         return self.configurations.latest
+
+    @property
+    def cluster_id(self) -> bytes:
+        """The identity of this server's cluster, or ``b""`` while it is unknown. Any thread may read it."""
+        # Check the commit index first. Until the entry is committed, another leader may replace it.
+        if self.commit_index < ORIGIN_INDEX and self._commit_before_start < ORIGIN_INDEX:
+            return b""
+        return self.log.checksum.encode_origin()
 
     @property
     def is_pristine(self) -> bool:
