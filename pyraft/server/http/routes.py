@@ -58,6 +58,8 @@ T = TypeVar("T")
 
 _PAGE_BYTES = 1 << 20
 _READY_SECONDS = 5.0
+_NOT_READY = "this member is not ready. Run `pyraft status` for details"
+"""The only reason that /ready gives, because it needs no token."""
 _ACCEPT_SECONDS = 10.0
 _MIN_VERIFY_SECONDS, _VERIFY_SECONDS = 0.1, 30.0
 _MEMBERS_SECONDS = 2.0
@@ -498,7 +500,9 @@ async def _health(gateway: Gateway, request: Request, name: str) -> Response:
     """Return 200 even during a stall, or a liveness probe would kill every long restore or migration."""
     local = gateway.describe()
     is_down = gateway.raft.state.name == "SHUTDOWN"
-    body = {"healthy": not (is_down or local["stalled"]), "failure": local["failure"]}
+    # This route needs no token, and the failure's text may quote commands, paths and source code.
+    failure = local["failure"] and "this member has failed. See its log for details"
+    body = {"healthy": not (is_down or local["stalled"]), "failure": failure}
     return json_response(503 if is_down else 200, body)
 
 
@@ -508,12 +512,15 @@ async def _ready(gateway: Gateway, request: Request, name: str) -> Response:
     A member that differs from the majority fails, so that load balancers avoid it. Without a majority, no
     member is known to be wrong, and failing would take the whole cluster out of service.
     """
-    await gateway.refresh(0.0, request.seconds("timeout", _READY_SECONDS, MAX_TIMEOUT))
+    timeout = request.seconds("timeout", _READY_SECONDS, MAX_TIMEOUT)
+    try:
+        await gateway.refresh(0.0, timeout)
+    except RaftError:
+        raise HttpError(503, _NOT_READY, {"retry-after": "1"}) from None
     status = gateway.raft.status()
-    if any(report.has_majority and status.id in report.members for report in status.divergences):
-        raise HttpError(503, "this member has diverged from the majority. Run `pyraft status` for details")
-    if status.is_stalled:
-        raise HttpError(503, "this member is stalled. Run `pyraft status` for details")
+    has_diverged = any(report.has_majority and status.id in report.members for report in status.divergences)
+    if has_diverged or status.is_stalled:
+        raise HttpError(503, _NOT_READY)
     return json_response(200, {"ready": True})
 
 

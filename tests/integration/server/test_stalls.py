@@ -48,12 +48,23 @@ def check_views(server, capsys, state):
     assert "`RELEASE.wait(100)`" in output
     health = send_http(server, "GET", "/health")
     assert (health.status, health.json["healthy"]) == (200, False)
-    assert send_http(server, "GET", "/ready?timeout=0.2").status == 503
+    ready = send_http(server, "GET", "/ready?timeout=0.2")
+    assert ready.status == 503
+    assert ready.json == {"error": "this member is not ready. Run `pyraft status` for details"}
     with urlopen(f"http://{server.clients}/metrics", timeout=WAIT_TIMEOUT) as response:
         assert f'pyraft_is_stalled{{server="{id}"}} 1' in response.read().decode()
     with urlopen(f"http://{server.clients}/v1/overview", timeout=WAIT_TIMEOUT) as response:
         overview = json.loads(next(line for line in response if line.startswith(b"data:"))[5:])
     assert (overview["state"], overview["stalled"]) == (state, [id])
+
+
+def test_probes_do_not_quote_a_fatal_error(tmp_path):
+    with running(tmp_path, 1) as (server,):
+        server.raft._node.context.spawn("crash", lambda: int("secret"))
+        eventually(lambda: send_http(server, "GET", "/health").status == 503, "the member has stopped")
+        assert "secret" in " ".join(server.raft.status().problems)
+        for path in ("/health", "/ready"):
+            assert "secret" not in str(send_http(server, "GET", path).json)
 
 
 def test_a_stuck_leader_is_replaced_and_stays_reported(tmp_path, capsys):
