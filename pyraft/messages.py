@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Self
 
 from .configuration import Configuration
 from .log import Log
@@ -27,6 +28,30 @@ class RpcHeader:
     protocol_version: int = PROTOCOL_VERSION
 
 
+OTHER_CLUSTER = RpcHeader("\0other cluster")
+"""The header of a response that rejects a request from another cluster. No member can have this ID."""
+
+
+class _Request:
+    """The cluster ID that any request can carry.
+
+    It is not a dataclass field. A custom codec that sends every field, or pickles the request, would otherwise
+    produce messages that it cannot decode on a member with an earlier release.
+    """
+
+    __slots__ = ("_cluster_id",)
+
+    @property
+    def cluster_id(self) -> bytes:
+        """The identity of the sender's cluster, or ``b""``. A server of another cluster rejects the request."""
+        return getattr(self, "_cluster_id", b"")
+
+    def name_cluster(self, cluster_id: bytes) -> Self:
+        """Set ``cluster_id`` in place and return this request. Copies and comparisons ignore the value."""
+        object.__setattr__(self, "_cluster_id", cluster_id)
+        return self
+
+
 ASKS_FOR_LEASE = 1
 """The ``lease`` value with which a leader requests a read lease.
 
@@ -37,7 +62,7 @@ GIVES_LEASE_BACK = 2
 
 
 @dataclass(frozen=True, slots=True)
-class AppendEntriesRequest:
+class AppendEntriesRequest(_Request):
     """A request to append entries after (``prev_log_entry``, ``prev_log_term``), or a heartbeat."""
 
     header: RpcHeader
@@ -112,7 +137,7 @@ class AppendEntriesResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestVoteRequest:
+class RequestVoteRequest(_Request):
     """A candidate's request for a vote (§5.2)."""
 
     header: RpcHeader
@@ -134,7 +159,7 @@ class RequestVoteResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestPreVoteRequest:
+class RequestPreVoteRequest(_Request):
     """A request that asks whether the receiver would vote for the sender in ``term``.
 
     Neither server changes its term. ``lineage`` holds checksums of the sender's log, as in
@@ -158,7 +183,7 @@ class RequestPreVoteResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class TimeoutNowRequest:
+class TimeoutNowRequest(_Request):
     """A request to start an election immediately, sent during a leadership transfer.
 
     ``term`` is the sender's term, or 0 if the sender is a hashicorp/raft server, which does not send it.
@@ -176,7 +201,7 @@ class TimeoutNowResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class StandingRequest:
+class StandingRequest(_Request):
     """A request for a peer's "standing": its term, log position and configuration.
 
     A server with an empty data directory sends it during discovery, before it may vote. This RPC is a pyraft
@@ -201,7 +226,7 @@ class StandingResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadIndexRequest:
+class ReadIndexRequest(_Request):
     """A request to the leader for the index that the sender must apply before it serves a linearizable read.
 
     ``term`` is the term in which the sender was following the receiver after the read began, or 0. Releases before
@@ -222,7 +247,7 @@ class ReadIndexResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class AskRequest:
+class AskRequest(_Request):
     """An application-defined request sent with ``Raft.ask``. pyraft does not interpret it.
 
     Delivery is at most once, so a transport must never retry it. This RPC is a pyraft extension that
@@ -249,7 +274,7 @@ class AskResponse:
 
 
 @dataclass(frozen=True, slots=True)
-class InstallSnapshotRequest:
+class InstallSnapshotRequest(_Request):
     """The header of a snapshot stream, which is followed by ``size`` bytes of data.
 
     The snapshot covers all entries up to (``last_log_index``, ``last_log_term``). ``configuration`` is the

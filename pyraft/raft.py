@@ -857,7 +857,8 @@ class Raft(Generic[_FSM_co]):
         running server responds to an empty request with ``b""``.
 
         Args:
-            id: The member's ID. If ``address`` is given, an empty ID matches any server at that address.
+            id: The member's ID. If ``address`` is given, an empty ID matches any server at that address, even
+                one of another cluster.
             request: The payload, which pyraft does not interpret. Requests and responses are limited to 16
                 MiB.
             timeout: Seconds to wait for the response. None is not allowed.
@@ -867,8 +868,8 @@ class Raft(Generic[_FSM_co]):
             TypeError: If ``request`` is not bytes.
             CommandTooLargeError: If ``request`` is too large.
             NotDeliveredError: Through the future, if the handler did not receive the request because the
-                member is unknown, there is no connection or too many requests are in flight. It is safe to
-                retry.
+                member is unknown, there is no connection, another cluster answers at the address or too many
+                requests are in flight. It is safe to retry.
             UnsupportedProtocolError: Through the future, if the transport or the other server (hashicorp/raft
                 or an older pyraft) does not support these requests.
             TransportError: Through the future, for any other failure. The handler may have received the

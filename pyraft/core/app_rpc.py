@@ -16,7 +16,7 @@ from ..errors import NotDeliveredError, RaftError, TransportError, UnsupportedPr
 from ..futures import RaftFuture
 from ..messages import AskRequest, AskResponse
 from ..runtime.executor import DaemonExecutor
-from ..transport.base import IncomingRpc, ask_peer
+from ..transport.base import IncomingRpc
 from .services import NodeServices
 
 Handler = Callable[[bytes], "bytes | Future[bytes]"]
@@ -114,7 +114,7 @@ class AppRpc:
         request = AskRequest(node.header, self._channel + peer.id, data)
         error: RaftError | None = None
         try:
-            response = ask_peer(node.transport, peer, request, timeout)
+            response = node.call(peer, request, timeout)
             if not isinstance(response, AskResponse):
                 error = TransportError(
                     f"{peer.id} sent an unexpected {type(response).__name__} in response to an application "

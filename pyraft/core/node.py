@@ -45,6 +45,7 @@ from .app_rpc import AppRpc
 from .apply.disk_fsm import DiskFsm
 from .apply.fsm_runner import FsmRunner
 from .apply.replay import RecordFile
+from .cluster_filter import ClusterFilter
 from .context import NodeContext
 from .coordination.coordinator import Coordinator
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
@@ -176,6 +177,7 @@ class Node:
         self.context.outcome_check.load()
         if config.restore_committed_logs:
             self._restore_committed()
+        self._cluster_filter = ClusterFilter(self.context)
         self.app_rpc = AppRpc(self.context)
         self.verifier = Verifier(self.context)
         self.coordinator = Coordinator(self.context)
@@ -286,7 +288,9 @@ class Node:
 
     def receive(self, rpc: IncomingRpc) -> None:
         """Accept a request from another server. Runs on a transport thread and never blocks."""
-        if isinstance(rpc.request, _VOTE_REQUESTS) and must_screen(self.context, rpc.request):
+        if rejection := self._cluster_filter.rejection(rpc.request):
+            rpc.respond(rejection)
+        elif isinstance(rpc.request, _VOTE_REQUESTS) and must_screen(self.context, rpc.request):
             self._runtime.spawn("pyraft-arriving", partial(screen_candidate, self.context, rpc, self._admit))
         else:
             self._admit(rpc)
@@ -345,6 +349,9 @@ class Node:
         self, request: InstallSnapshotRequest, source: SnapshotSource
     ) -> InstallSnapshotResponse | RaftError:
         """Receive a snapshot from the leader. Runs on a transport thread and blocks until it is durable."""
+        rejection: InstallSnapshotResponse | None = self._cluster_filter.rejection(request)
+        if rejection is not None:
+            return rejection
         request = with_sender(request, self.context.state.configuration)
         return receive_snapshot(self.context, self.snapshot_store, request, source)
 

@@ -31,7 +31,7 @@ from ..futures import RaftFuture
 from ..messages import ReadIndexRequest, ReadIndexResponse, Response
 from ..runtime.introspection import signature
 from ..runtime.threads import Inbox, Runtime
-from ..transport.base import IncomingRpc, ask_peer
+from ..transport.base import IncomingRpc
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
@@ -188,9 +188,7 @@ class ReadIndexThread:
             is_following = state.leader == (call.leader.id, call.leader.address)
             request = ReadIndexRequest(self._node.header, state.hard_state.term if is_following else 0)
             try:
-                result: Response | RaftError = ask_peer(
-                    self._node.transport, call.leader, request, max(timeout, 0.001)
-                )
+                result: Response | RaftError = self._node.call(call.leader, request, max(timeout, 0.001))
             except RaftError as error:
                 result = error
             if isinstance(result, ReadIndexResponse) and isinstance(

@@ -13,10 +13,10 @@ from .._addresses import display_name
 from ..config import Config
 from ..configuration import Configuration, Server
 from ..errors import NodeFailedError, RaftShutdownError
-from ..messages import Response, RpcHeader, StandingRequest
+from ..messages import Request, Response, RpcHeader, StandingRequest
 from ..runtime.threads import Inbox, Runtime
 from ..status import Divergence
-from ..transport.base import Transport, ask_peer, transport_errors
+from ..transport.base import OtherClusterError, Transport, ask_peer
 from .apply.fsm_runner import FsmRunner
 from .notifier import Notifier
 from .state.divergences import Divergences
@@ -59,29 +59,37 @@ class NodeServices:
     def _on_divergence(self, divergence: Divergence) -> None:
         self.log.error("%s", divergence)
 
+    def call(self, peer: Server, request: Request, timeout: float) -> Response:
+        """Send ``request`` to ``peer`` in this cluster, and wait up to ``timeout`` seconds for the response.
+
+        Raises:
+            RaftError: If there is no response, or it comes from another server or cluster.
+        """
+        try:
+            return ask_peer(self.transport, peer, request, timeout, self.state.cluster_id)
+        except OtherClusterError as error:
+            leader = self.state.leader
+            if leader is not None and leader[0] == peer.id:  # Nothing else monitors the path to the leader.
+                self.problems.record_other_cluster(str(error))
+            raise
+
     def ask_standing(
         self,
         peer: Server,
         timeout: float,
         *,
         first_members: Configuration = Configuration(),
-        check_id: bool = True,
     ) -> Response:
         """Request the term, last index and configuration of ``peer``. Blocks for up to ``timeout`` seconds.
 
         Args:
             first_members: The initial configuration with which this server would bootstrap a cluster.
-            check_id: Whether to reject the response of another server at the address of ``peer``.
 
         Raises:
             UnsupportedProtocolError: If the peer is a hashicorp/raft server.
             RaftError: If there is no response, or it is rejected.
         """
-        request = StandingRequest(self.header, first_members)
-        if check_id:
-            return ask_peer(self.transport, peer, request, timeout)
-        with transport_errors(self.transport):
-            return self.transport.call(peer, request, timeout)
+        return self.call(peer, StandingRequest(self.header, first_members), timeout)
 
     def shut_down_error(self, outcome_unknown: bool = False) -> RaftShutdownError:
         """Return the error for calls to a stopped server, including the cause if it failed."""

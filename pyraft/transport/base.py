@@ -9,8 +9,9 @@ from typing import Any, BinaryIO, Protocol
 
 from .._addresses import check_new_address, check_new_id
 from ..configuration import Configuration, Server
-from ..errors import ConfigError, RaftError, TransportError, UnsupportedProtocolError
+from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (
+    OTHER_CLUSTER,
     AnyResponse,
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -147,7 +148,23 @@ class PossibleProtocolMismatchError(Exception):
 
 
 class WrongServerError(TransportError):
-    """A server with an unexpected ID responded at a peer's address."""
+    """A server with an unexpected ID, ``responder``, responded at a peer's address."""
+
+    def __init__(self, message: str, responder: str = "") -> None:
+        super().__init__(message)
+        self.responder = responder
+
+
+class OtherClusterError(WrongServerError, NotDeliveredError):
+    """A server of another cluster responded at a peer's address, and did not handle the request."""
+
+
+def describe_other_cluster(peer: Server) -> str:
+    """Return the message about a server of another cluster at the address of ``peer``."""
+    return (
+        f"expected {peer.id} at {peer.address}, but another cluster answers at this address. Check the "
+        "address and what its host name resolves to"
+    )
 
 
 def check_sender(peer: Server, response: AnyResponse) -> None:
@@ -158,9 +175,12 @@ def check_sender(peer: Server, response: AnyResponse) -> None:
     """
     sender = response.header.id
     if peer.id and sender not in ("", peer.id):
+        if sender == OTHER_CLUSTER.id or getattr(response, "foreign", False):
+            raise OtherClusterError(describe_other_cluster(peer))
         raise WrongServerError(
             f"expected {peer.id} at {peer.address}, but {sender} responded. Correct the address of "
-            f"{peer.id} (call add_voter with its ID) or of {sender}"
+            f"{peer.id} (call add_voter with its ID) or of {sender}",
+            sender,
         )
 
 
@@ -168,29 +188,33 @@ def check_answer(transport: Transport, peer: Server, response: AnyResponse) -> N
     """Check that ``response`` came from ``peer``, and drop the connections to ``peer`` if it did not.
 
     Otherwise the transport would keep its connection to the wrong server indefinitely, even after the host
-    name resolves to the right one.
+    name resolves to the right one. A ``foreign`` response drops them too, but is left to the leader to report.
 
     Raises:
         WrongServerError: A different server responded.
     """
+    is_wrong = True
     try:
         check_sender(peer, response)
-    except TransportError:
-        with transport_errors(transport):
-            transport.forget(peer)
-        raise
+        is_wrong = getattr(response, "foreign", False)
+    finally:
+        if is_wrong:
+            with transport_errors(transport):
+                transport.forget(peer)
 
 
-def ask_peer(transport: Transport, peer: Server, request: Request, timeout: float) -> Response:
-    """Send ``request`` to ``peer``, verify the responder's ID, and return the response.
+def ask_peer(
+    transport: Transport, peer: Server, request: Request, timeout: float, cluster_id: bytes = b""
+) -> Response:
+    """Send ``request`` to ``peer`` in the cluster ``cluster_id``, verify the responder, and return the response.
 
-    The call blocks for up to ``timeout`` seconds.
+    The call blocks for up to ``timeout`` seconds. A peer with an empty ID matches any server of any cluster.
 
     Raises:
         RaftError: ``Transport.call`` failed, or a different server responded (``WrongServerError``).
     """
     with transport_errors(transport):
-        response = transport.call(peer, request, timeout)
+        response = transport.call(peer, request.name_cluster(cluster_id if peer.id else b""), timeout)
     check_answer(transport, peer, response)
     return response
 

@@ -20,6 +20,12 @@ class RPCHeader(_message.Message):
     addr: bytes
     def __init__(self, protocol_version: _Optional[int] = ..., id: _Optional[bytes] = ..., addr: _Optional[bytes] = ...) -> None: ...
 
+class ClusterName(_message.Message):
+    __slots__ = ("cluster_id",)
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    def __init__(self, cluster_id: _Optional[bytes] = ...) -> None: ...
+
 class Log(_message.Message):
     __slots__ = ("index", "term", "type", "data", "extensions", "appended_at")
     class LogType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):

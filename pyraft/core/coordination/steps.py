@@ -26,7 +26,7 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...futures import IndexFuture
-from ...transport.base import check_newcomers
+from ...transport.base import OtherClusterError, check_newcomers
 from ..channel import Message
 from ..context import NodeContext
 from ..leader.availability import available_members, why_unfit
@@ -34,7 +34,7 @@ from ..leader.peers import check_new_address
 from ..rpc_handlers import committed_position
 from ..rules.membership_plan import as_change, plan_change, spare_voters
 from ..state.events import MembershipRequested, TransferRequested
-from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
+from ..state.foreign_logs import describe_foreign
 from ..state.leadership import Leadership, PeerReplication
 from .channel import MembersChannel
 
@@ -150,14 +150,16 @@ class StepRunner:
             except RaftError as error:
                 priorities[id] = -1
                 if known.get(id) != target[id]:
+                    if isinstance(error, OtherClusterError):
+                        raise ForeignLogError(
+                            f"{error}. A new member needs an empty data directory"
+                        ) from None
                     unreachable[id] = (
                         f"{display_name(id)} ({display_name(target[id])}) is unreachable: {error}"
                     )
             else:
                 if response.get("is_foreign") and known.get(id) != target[id]:
-                    raise ForeignLogError(
-                        f"{describe_foreign(Server(id, target[id]), node.id)}. {FOREIGN_LOG_ADVICE}"
-                    )
+                    raise ForeignLogError(describe_foreign(Server(id, target[id]), node.id, target[id]))
                 priorities[id] = response["priority"]
         return sorted(priorities, key=lambda id: -priorities[id]), unreachable
 
@@ -221,7 +223,7 @@ class StepRunner:
         node = self._node
         peer: PeerReplication | None = leadership.peers.get(id)
         if peer is not None and peer.is_foreign:
-            raise ForeignLogError(f"{describe_foreign(peer.peer, node.id)}. {FOREIGN_LOG_ADVICE}")
+            raise ForeignLogError(peer.foreign_text)
         reason = node.problems.failure_reason(id)
         if peer is None or reason is not None:
             raise NotAppliedError(f"{display_name(id)} cannot catch up: {reason or 'no response'}")

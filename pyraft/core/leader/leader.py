@@ -54,7 +54,7 @@ from ..state.events import (
     VerifyRequested,
     VoteReceived,
 )
-from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
+from ..state.foreign_logs import describe_foreign
 from ..state.leadership import Leadership, PeerReplication
 from ..state.node_state import RaftState
 from ..state.proposals import futures_of
@@ -152,8 +152,8 @@ class Leader:
                     self._reads.poll()
                     self._transfers.advance()  # it may be waiting for voters to release their lease grants
                     self._changes.peer_responded()
-                case ForeignLogFound(replication=replication):
-                    self._on_foreign_log(replication)
+                case ForeignLogFound(replication=replication, advertised=advertised):
+                    self._on_foreign_log(replication, advertised)
                 case HigherTermSeen(replication=replication) if (
                     replication.alive and not self._peers.is_leaving(replication)
                 ):
@@ -258,14 +258,14 @@ class Leader:
             self._peers.expedite_commit(replication.peer.id)
         self._reads.poll()
 
-    def _on_foreign_log(self, replication: PeerReplication) -> None:
+    def _on_foreign_log(self, replication: PeerReplication, advertised: str) -> None:
         """Record that a peer has a foreign log, log it once, and fail a pending request to add that peer."""
         if replication.is_foreign or not replication.alive or replication.leadership is not self._leadership:
             return
+        text = replication.foreign_text = describe_foreign(replication.peer, self._node.id, advertised)
         replication.is_foreign = True
         replication.match_index = 0  # the entries that it acknowledged earlier are gone
         self._node.metrics.foreign_logs_total += 1
-        text = f"{describe_foreign(replication.peer, self._node.id)}. {FOREIGN_LOG_ADVICE}"
         self._node.problems.set_foreign_log(replication.peer.id, text)
         self._node.log.error("%s", text)
         self._changes.advance()

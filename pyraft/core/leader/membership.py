@@ -19,7 +19,6 @@ from ..context import NodeContext
 from ..rules.membership import Change, MembershipChange, needs_quorum_probe, next_configuration
 from ..rules.timing import adaptive_timeout
 from ..state.events import AddressProbed, MembershipRequested
-from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
 from ..state.leadership import PeerReplication
 from .peers import Peers, check_new_address
 from .quorum_probe import QuorumProbe
@@ -349,10 +348,8 @@ class MembershipChanges:
 
     def _reject_foreign(self, current: _CatchUpRound, replication: PeerReplication) -> None:
         self._catching_up = None
-        reason = describe_foreign(replication.peer, self._node.id)
         error = ForeignLogError(
-            f"{current.request.change} was rejected: {reason}. The membership was not changed. "
-            f"{FOREIGN_LOG_ADVICE}"
+            f"{current.request.change} was rejected: {replication.foreign_text}. The membership was not changed"
         )
         self._node.notifier.fail_one(current.request.future, error)
         self._sync_peers()

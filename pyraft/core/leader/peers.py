@@ -19,6 +19,7 @@ from ...errors import ConfigError, RaftError
 from ...messages import Response, StandingResponse
 from ...observers import PeerObservation
 from ...snapshots.base import SnapshotMeta
+from ...transport.base import OtherClusterError, WrongServerError
 from ..context import NodeContext
 from ..direct_reads import DirectReads
 from ..replication.heartbeat import Heartbeat
@@ -226,6 +227,7 @@ class Peers:
             header=node.header,
             log=node.state.log,
             transport=node.transport,
+            cluster_id=lambda: state.cluster_id,
             replication=replication,
             to_main=node.inbox.put,
             snapshots=_GuardedSnapshots(node, node.snapshots.for_peer(replication)),
@@ -237,6 +239,7 @@ class Peers:
             runtime=node.runtime,
             header=node.header,
             transport=node.transport,
+            cluster_id=lambda: state.cluster_id,
             replication=replication,
             to_main=node.inbox.put,
             on_reachable=replicator.peer_is_reachable,
@@ -303,7 +306,15 @@ def check_new_address(node: NodeContext, member: Server, address: str) -> Config
     # Short enough that a partitioned leader still appends the change before it steps down.
     timeout = check_quorum_timeout(node.config) / 2
     try:
-        response = node.ask_standing(Server(member.id, address), timeout, check_id=False)
+        response = node.ask_standing(Server(member.id, address), timeout)
+        conflict = _address_conflict(node, member, address, response)
+    except OtherClusterError:
+        conflict = f"another cluster answers at {address!r}"
+    except WrongServerError as error:
+        conflict = (
+            f"the server at {address!r} is {error.responder!r}. To add that server, call "
+            f"add_voter({error.responder!r}, {address!r}); otherwise correct the address"
+        )
     except RaftError as error:
         node.log.warning(
             "changing the address of %r from %r to %r, but failed to identify a server at the new address: "
@@ -315,7 +326,6 @@ def check_new_address(node: NodeContext, member: Server, address: str) -> Config
             address_change_call(member, member.address),
         )
         return False
-    conflict = _address_conflict(node, member, address, response)
     if conflict is None:
         return True
     return ConfigError(
@@ -341,11 +351,6 @@ def record_advertised_address(node: NodeContext, peer: Server, advertised: str) 
 
 def _address_conflict(node: NodeContext, member: Server, address: str, response: Response) -> str | None:
     responder = response.header
-    if responder.id not in ("", member.id):
-        return (
-            f"the server at {address!r} is {responder.id!r}. To add that server, call "
-            f"add_voter({responder.id!r}, {address!r}); otherwise correct the address"
-        )
     if member.id == node.id:
         is_this_server = responder.addr in ("", node.header.addr)
         return (

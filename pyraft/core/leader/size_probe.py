@@ -16,7 +16,6 @@ from ...errors import RaftError
 from ...futures import RaftFuture
 from ...log import Log, LogType
 from ...messages import AppendEntriesRequest, AppendEntriesResponse
-from ...transport.base import ask_peer
 from ..context import NodeContext
 from ..rules.election import is_elected
 from ..rules.timing import adaptive_timeout
@@ -75,9 +74,7 @@ class SizeProbe:
         padding = [Log(2, 1, LogType.NOOP, bytes(packets * _PACKET_BYTES))] if packets else []
         timeout = max(packets, 1) * adaptive_timeout(node.config, 2 * peer.round_trip_s)
         try:
-            response = ask_peer(
-                node.transport, peer.peer, AppendEntriesRequest(node.header, 0, 1, 1, padding), timeout
-            )
+            response = node.call(peer.peer, AppendEntriesRequest(node.header, 0, 1, 1, padding), timeout)
         except RaftError:
             return None
         return response.last_log if isinstance(response, AppendEntriesResponse) else None

@@ -20,7 +20,6 @@ from ...errors import (
 )
 from ...futures import RaftFuture
 from ...messages import TimeoutNowRequest
-from ...transport.base import transport_errors
 from ..context import NodeContext
 from ..rules.election import majority
 from ..rules.timing import adaptive_timeout
@@ -227,10 +226,7 @@ class LeadershipTransfer:
                 return
             error: RaftError | None = None
             try:
-                with transport_errors(node.transport):
-                    node.transport.call(
-                        target, TimeoutNowRequest(node.header, self._term), node.config.election_timeout
-                    )
+                node.call(target, TimeoutNowRequest(node.header, self._term), node.config.election_timeout)
             except RaftError as raised:
                 error = raised
             node.inbox.put(TransferResponded(future, error))

@@ -63,6 +63,7 @@ class Heartbeat:
         runtime: Runtime,
         header: RpcHeader,
         transport: Transport,
+        cluster_id: Callable[[], bytes] = bytes,
         replication: PeerReplication,
         to_main: Callable[[Any], None],
         on_reachable: Callable[[], None],
@@ -78,6 +79,7 @@ class Heartbeat:
         """Initialize the sender.
 
         Args:
+            cluster_id: Returns the cluster's identity, which a new cluster's first leader does not know yet.
             on_reachable: Called when the peer responds again after failures, or appears to have restarted or
                 lost entries.
             on_result: Called after each heartbeat with its error, or with None if the peer responded.
@@ -93,6 +95,7 @@ class Heartbeat:
         self._runtime = runtime
         self._request = AppendEntriesRequest(header, replication.leadership.term, lineage=lineage)
         self._transport = transport
+        self._cluster_id = cluster_id
         self._replication = replication
         self._to_main = to_main
         self._on_reachable = on_reachable
@@ -162,15 +165,16 @@ class Heartbeat:
             return
         replication.round_trip_s = self._runtime.now() - sent_at
         self._on_result(None)
+        if response.foreign:
+            self._failures += 1  # Back off, because each attempt needs a new connection.
+            self._to_main(ForeignLogFound(replication, response.header.addr))
+            return
         if response.header.addr not in ("", self._peer_address) and replication.alive:
             self._peer_address = advertised = response.header.addr
             if not response.hint_index and is_ip_for_hostname(advertised, replication.peer.address):
                 # hashicorp/raft's transport reports an IP address instead of its host name
                 advertised = replication.peer.address
             self._on_address(advertised)
-        if response.foreign:
-            self._to_main(ForeignLogFound(replication))
-            return
         has_restarted = response.last_log < acknowledged or 0 < response.hint_index <= known_commit
         if self._failures or has_restarted:
             if self._failures:
@@ -183,16 +187,18 @@ class Heartbeat:
             is_released = request.lease and self._record_grant(request, requested_at, response)
             if replication.record_response(sent_at) or is_released or sent_at < replication.awaited_until:
                 self._to_main(PeerResponded(replication))
-            self._on_confirmed(self._request)
+            self._on_confirmed(self._request.name_cluster(self._cluster_id()))
 
     def _send(self, request: AppendEntriesRequest, now: float) -> Response:
         """Send the heartbeat, with the next step of the comparison if one is due."""
         comparison, peer, timeout = self._comparison, self._replication.peer, self._config.heartbeat_timeout
         question = b"" if comparison is None else comparison.request(now)
         if comparison is None or not question:
-            return ask_peer(self._transport, peer, request, timeout)
+            return ask_peer(self._transport, peer, request, timeout, self._cluster_id())
         try:
-            response = ask_peer(self._transport, peer, replace(request, outcomes=question), timeout)
+            response = ask_peer(
+                self._transport, peer, replace(request, outcomes=question), timeout, self._cluster_id()
+            )
         except RaftError:
             comparison.finish(None)
             raise

@@ -74,6 +74,7 @@ class Replicator:
         header: RpcHeader,
         log: NodeLog,
         transport: Transport,
+        cluster_id: Callable[[], bytes] = bytes,
         replication: PeerReplication,
         to_main: Callable[[Any], None],
         snapshots: SnapshotProvider,
@@ -84,6 +85,7 @@ class Replicator:
         """Initialize the replicator.
 
         Args:
+            cluster_id: Returns the cluster's identity, which a new cluster's first leader does not know yet.
             on_result: Called with the error that blocks replication, and with None once replication works
                 again.
             on_lost_entries: Called if the peer has lost entries that it acknowledged, with the last
@@ -95,6 +97,7 @@ class Replicator:
         self._header = header
         self._entries = log
         self._transport = transport
+        self._cluster_id = cluster_id
         self._replication = replication
         self._to_main = to_main
         self._rng = runtime.random(f"replicator:{header.id}:{replication.peer.id}")
@@ -106,7 +109,9 @@ class Replicator:
         self._wakes_at = 0.0
         self._checked_at = 0.0
         self._stream: PipelineState | None = None
-        self._snapshots = PeerSnapshotSender(runtime, header, transport, replication, snapshots, log)
+        self._snapshots = PeerSnapshotSender(
+            runtime, header, transport, replication, snapshots, log, cluster_id
+        )
         self._has_reconnected = False  # set until the replicator thread has handled the reconnect
         self._reconnected_at = 0.0  # when the heartbeat thread last saw the peer reconnect
         self._throttle = CatchUpThrottle(runtime, log.last.index)
@@ -222,7 +227,9 @@ class Replicator:
             return False
         sent_at = self._runtime.now()
         try:
-            response = ask_peer(self._transport, self._replication.peer, request, config.election_timeout)
+            response = ask_peer(
+                self._transport, self._replication.peer, request, config.election_timeout, self._cluster_id()
+            )
         except RaftError as error:
             self._on_failure(error, is_probe=True)
             return False
@@ -520,7 +527,7 @@ class Replicator:
             return
         self._backoff.on_snapshot_sent()
         if response.foreign:
-            self._to_main(ForeignLogFound(replication))
+            self._to_main(ForeignLogFound(replication, response.header.addr))
         elif response.term > replication.leadership.term:
             self._to_main(HigherTermSeen(replication, response.term))
         if response.term != replication.leadership.term or not response.success:

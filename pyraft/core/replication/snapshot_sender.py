@@ -67,10 +67,12 @@ class PeerSnapshotSender:
         replication: PeerReplication,
         snapshots: SnapshotProvider,
         log: NodeLog,
+        cluster_id: Callable[[], bytes] = bytes,
     ) -> None:
         self._runtime = runtime
         self._header = header
         self._transport = transport
+        self._cluster_id = cluster_id
         self._replication = replication
         self._snapshots = snapshots
         self._entries = log
@@ -129,7 +131,7 @@ class PeerSnapshotSender:
         with transport_errors(self._transport):
             response = self._transport.install_snapshot(
                 replication.peer,
-                self._request(meta),
+                self._request(meta).name_cluster(self._cluster_id()),
                 progress,  # type: ignore[arg-type]  # the transport only calls read()
                 _PROGRESS_TIMEOUTS * config.election_timeout,
                 should_abort,

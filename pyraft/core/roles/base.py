@@ -15,7 +15,7 @@ from ...messages import (
     TimeoutNowRequest,
     TimeoutNowResponse,
 )
-from ...transport.base import IncomingRpc, ask_peer
+from ...transport.base import IncomingRpc
 from .. import rpc_handlers
 from ..context import NodeContext
 from ..install_snapshot import SnapshotStep, on_install_snapshot
@@ -127,7 +127,7 @@ def probe_without_pre_vote(node: NodeContext, peer: Server) -> RequestVoteRespon
         RaftError: If no Raft server responds at the peer's address.
     """
     request = RequestVoteRequest(node.header, 0, 0, 0, False)
-    response = ask_peer(node.transport, peer, request, node.config.election_timeout)
+    response = node.call(peer, request, node.config.election_timeout)
     if not isinstance(response, RequestVoteResponse):
         raise TransportError(
             f"{peer.id} at {peer.address} sent an unexpected {type(response).__name__} in response to a "

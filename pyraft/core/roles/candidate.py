@@ -15,7 +15,7 @@ from ...messages import (
     RequestVoteResponse,
     TimeoutNowRequest,
 )
-from ...transport.base import IncomingRpc, ask_peer
+from ...transport.base import IncomingRpc
 from ..context import NodeContext
 from ..read_lease import begin_vote, end_vote, with_current_max_lease
 from ..rpc_handlers import UNEXPECTED_TEXT, check_leader_membership, on_request_pre_vote
@@ -195,7 +195,7 @@ class Candidate:
         def run() -> None:
             response: RequestVoteResponse | RequestPreVoteResponse | None = None
             try:
-                received = ask_peer(node.transport, voter, request, timeout)
+                received = node.call(voter, request, timeout)
                 if isinstance(received, RequestVoteResponse | RequestPreVoteResponse):
                     response = received
                 node.problems.record_success(voter.id)

@@ -27,7 +27,7 @@ from ...messages import (
     StandingResponse,
 )
 from ...runtime.threads import Signal
-from ...transport.base import IncomingRpc, ask_peer
+from ...transport.base import IncomingRpc
 from ..context import NodeContext
 from ..rpc_handlers import UNEXPECTED_TEXT, on_peer_info
 from ..rules.bootstrap import (
@@ -282,7 +282,7 @@ class Discovery:
         node = self._node
         request = RequestPreVoteRequest(node.header, 0, 0, 0)
         try:
-            return ask_peer(node.transport, server, request, timeout)
+            return node.call(server, request, timeout)
         except RaftError as error:
             if isinstance(error, UnsupportedProtocolError) or UNEXPECTED_TEXT in str(error):
                 return probe_without_pre_vote(node, server)

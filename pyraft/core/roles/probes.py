@@ -68,7 +68,7 @@ class DuplicateIdCheck:
         node, text = self._node, None
         probes_before = node.own_probes_received
         try:
-            response = node.ask_standing(member, node.config.election_timeout / 2, check_id=False)
+            response = node.ask_standing(member, node.config.election_timeout / 2)
             with transport_errors(node.transport):
                 # Drop the connection, because the host name may soon resolve to a different server.
                 node.transport.forget(member)

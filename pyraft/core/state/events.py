@@ -226,9 +226,10 @@ class PeerResponded:
 
 @dataclass(frozen=True, slots=True)
 class ForeignLogFound:
-    """A peer rejected a request because its log checksums do not match the leader's."""
+    """A peer rejected a request because its cluster ID or its log checksums do not match the leader's."""
 
     replication: PeerReplication
+    advertised: str  # The address in the response, or "" if the responder withheld it.
 
 
 @dataclass(frozen=True, slots=True)

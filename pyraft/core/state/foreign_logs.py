@@ -24,6 +24,7 @@ from ...messages import (
     Response,
     RpcHeader,
 )
+from ...transport.base import describe_other_cluster
 from ..rules.election import LogPosition
 from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, decode_checksums, find_mismatch
 from ..rules.replication import count_already_stored, is_contiguous
@@ -36,12 +37,19 @@ FOREIGN_LOG_ADVICE = (
 """The advice appended to messages about a foreign log."""
 
 
-def describe_foreign(peer: Server, leader: str) -> str:
-    """Return the leader's message about a peer that rejected its log as foreign."""
+def describe_foreign(peer: Server, leader: str, advertised: str) -> str:
+    """Return the leader's message about a peer that rejected its log as foreign, with advice.
+
+    Args:
+        advertised: The responder's own address. Only a server that claims the peer's address is likely to be
+            the right server with the wrong directory.
+    """
+    if advertised != peer.address:
+        return describe_other_cluster(peer)
     return (
         f"the log of {peer.id!r} at {peer.address!r} does not match the log of this cluster (leader "
         f"{leader!r}): its data directory belongs to another cluster, comes from a diverged copy of this "
-        "one, or is corrupt. No entries were replicated"
+        f"one, or is corrupt. No entries were replicated. {FOREIGN_LOG_ADVICE}"
     )
 
 
@@ -55,7 +63,8 @@ class ForeignLogFilter:
     def __init__(self, state: NodeState, header: RpcHeader) -> None:
         self._state = state
         self._header = header
-        self._rejected: tuple[str, int] | None = None  # The ID and term of the last rejected leader.
+        # The last rejected leader and its term. This server's own leader may have the same ID and term.
+        self._rejected: tuple[RpcHeader, int] | None = None
         self.reported: dict[str, str] = {}
 
     def check(
@@ -89,7 +98,7 @@ class ForeignLogFilter:
 
     def _check_leader(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
         sender = request.header.id or request.header.addr
-        if self._rejected == (sender, request.term):
+        if self._rejected == (request.header, request.term):
             # Keep rejecting. Otherwise the leader would back up to where the logs match and resend the rest.
             return "its log was already rejected in this term"
         reason = self.checksum_mismatch(request.lineage)
@@ -99,8 +108,8 @@ class ForeignLogFilter:
         if reason is None and request.term >= self._state.hard_state.term:
             reason = self._committed_mismatch(request)
         if reason is not None:
-            self._rejected = (sender, request.term)
-            if self._state.leader is not None and self._state.leader[0] == sender:
+            self._rejected = (request.header, request.term)
+            if self._state.leader == (sender, request.header.addr):
                 # Otherwise a transport thread would keep acknowledging this leader's heartbeats.
                 self._state.leader = None
         return reason

@@ -95,6 +95,7 @@ class PeerReplication:
         in_flight: The number of pipelined requests that await a response. For status reporting.
         in_flight_bytes: Returns the size of the entries in flight. For status reporting.
         is_foreign: Whether the peer's log belongs to another cluster. Written by the main thread.
+        foreign_text: The likely cause and the advice, while ``is_foreign`` is set.
         blocked_at: The match index at which the peer lost the latest size probe (leader/size_probe.py), or None.
         is_leaving: Whether the peer was removed. The leader still notifies it, but it may already be down.
         acked_index: The index that the peer last acknowledged; a rejection lowers it. A peer that reports a
@@ -125,6 +126,7 @@ class PeerReplication:
         "checked_index",
         "contact",
         "differs_at",
+        "foreign_text",
         "in_flight",
         "in_flight_bytes",
         "is_foreign",
@@ -152,6 +154,7 @@ class PeerReplication:
         self.in_flight = 0
         self.in_flight_bytes: Callable[[], int] = int
         self.is_foreign = False
+        self.foreign_text = ""
         self.blocked_at: int | None = None
         self.is_leaving = False
         self.contact = now  # Gives a new leader one check_quorum_timeout to reach the peer.

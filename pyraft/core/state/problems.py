@@ -97,6 +97,7 @@ class Problems:
         self._by_topic: dict[str, str] = {}
         # The message and the time at which it was recorded, by peer ID.
         self._foreign_logs: dict[str, tuple[str, float]] = {}
+        self._other_cluster = "", -inf  # The same for the latest contact with another cluster.
         # A peer and the configuration that it reported, which excludes this server.
         self._excluded_by: tuple[str, Configuration] | None = None
         # The time of the first check that found no leader. Measuring from the last contact instead would
@@ -165,6 +166,10 @@ class Problems:
         elif self._foreign_logs:
             self._foreign_logs.pop(peer_id, None)
 
+    def record_other_cluster(self, text: str) -> None:
+        """Record the message about a contact with another cluster. It expires unless it is recorded again."""
+        self._other_cluster = text, self._now()
+
     def set_problem(self, topic: str, text: str | None) -> None:
         """Set the problem for ``topic``, or clear it if ``text`` is None.
 
@@ -204,6 +209,9 @@ class Problems:
         if state.role is not RaftState.LEADER and state.leader is None:
             texts += self._no_leader_reasons()
         now = self._now()
+        other_cluster, recorded_at = self._other_cluster
+        if now - recorded_at < _EVIDENCE_TTL:
+            texts.append(other_cluster)
         unreachable = [
             record.describe(now) for record in self._unreachable_peers() if record.peer.id not in foreign_logs
         ]

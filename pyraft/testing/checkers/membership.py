@@ -19,6 +19,7 @@ from ...core.state.node_state import RaftState
 from ...errors import CorruptStoreError
 from ...log import Log, LogType
 from ...messages import (
+    OTHER_CLUSTER,
     AnyRequest,
     AnyResponse,
     AppendEntriesRequest,
@@ -204,6 +205,8 @@ class ForeignLogChecker:
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Check that no entries, snapshots or votes are accepted between a foreign server and the cluster."""
+        if response.header == OTHER_CLUSTER and not self._has_seen_foreign_log:
+            self._on_violation("I15", f"{src} rejected {request} from {dst}, a member of its own cluster")
         if not self.shared_prefix:
             return
         src, dst = src.split(":")[0], dst.split(":")[0]

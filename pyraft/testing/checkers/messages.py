@@ -20,6 +20,7 @@ from typing import Protocol
 
 from ...core.state.node_state import RaftState
 from ...messages import (
+    OTHER_CLUSTER,
     AnyRequest,
     AnyResponse,
     AppendEntriesRequest,
@@ -165,6 +166,8 @@ class MessageChecker:
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Check that everything a response acknowledges is durable."""
         self._checker.foreign_logs.response_sent(src, dst, request, response)
+        if response.header == OTHER_CLUSTER:
+            return
         server = self._server_at(src)
         seen = self._observed.seen(server.id)
         self._checker.coverage_observer.response_sent(src, dst, seen, request, response)

@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING
 from ...configuration import Configuration, Server, encode_configuration
 from ...core.rules.election import HardState
 from ...core.state.node_state import HARD_STATE_KEY, encode_hard_state
+from ...errors import RaftError
 from ...log import Log, LogType
+from ...messages import AskRequest, Request, RequestPreVoteRequest, StandingRequest
+from ...transport.base import ask_peer
 from ..checkers.futures import ApiCallKind
 from ..harness.calls import call_api
 from .base import Fault
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
 _MIN_ENTRIES = 4
+_STRAY_TIMEOUT = 0.1  # virtual seconds
 _RESPONSE_TIMEOUT = 4.0  # virtual seconds that an operator waits for a response
 
 
@@ -79,6 +83,32 @@ class OtherClustersDisk(_ForeignLog):
     """A server from another cluster has a log with the same indexes and terms but different contents."""
 
     name = "other cluster's disk"
+
+    def _add(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._send_stray_request(cluster, rng)
+        super()._add(cluster, rng)
+
+    def _send_stray_request(self, cluster: SimCluster, rng: random.Random) -> None:
+        """Send a member a request that was meant for the server with its ID in the other cluster."""
+        sender, member = self._foreign_server, rng.choice(list(cluster.servers.values()))
+        if sender is None or not sender.is_serving or not member.is_serving:
+            return
+        node, incarnation, state = sender.raft._node.context, member.incarnation, member.raft._state
+        if not state.cluster_id:
+            return
+        # These are harmless if the member has lost its disk, and thus its cluster ID, when they arrive.
+        requests: list[Request] = [
+            AskRequest(node.header, member.id),
+            StandingRequest(node.header),
+            RequestPreVoteRequest(node.header, 0, 0, 0),
+        ]
+        request, peer = rng.choice(requests), Server(member.id, member.address)
+        try:
+            response = ask_peer(node.transport, peer, request, _STRAY_TIMEOUT, b"other cluster")
+        except RaftError:
+            return
+        if member.incarnation == incarnation and state.cluster_id:
+            cluster.checker.violate("I15", f"another cluster received {response} from {member.id}")
 
     def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
         # The second voter does not exist, so this server can never become leader or serve reads.

@@ -12,7 +12,7 @@ behind ``Raft.ask``, and ``refusal`` is the reason why it was rejected. ``lineag
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -26,6 +26,7 @@ from ...configuration import (
 from ...errors import CorruptStoreError, TransportError
 from ...log import uvarint
 from ...messages import (
+    AnyRequest,
     AppendEntriesRequest,
     AskRequest,
     AskResponse,
@@ -83,6 +84,24 @@ class Method:
     def is_extension(self) -> bool:
         """Whether this method is a pyraft extension that Go servers do not implement."""
         return self.service == _EXTENSION_SERVICE
+
+
+def _encode_cluster_id(request: AnyRequest) -> bytes:
+    return pb.ClusterName(cluster_id=request.cluster_id).SerializeToString()
+
+
+def _decode_cluster_id(data: bytes) -> bytes:
+    cluster_id: bytes = parse(pb.ClusterName, data).cluster_id
+    return cluster_id
+
+
+def _with_cluster_id(method: Method) -> Method:
+    """Return ``method`` with codecs that also carry the cluster ID of each request."""
+    return replace(
+        method,
+        encode_request=lambda request: method.encode_request(request) + _encode_cluster_id(request),
+        decode_request=lambda data: method.decode_request(data).name_cluster(_decode_cluster_id(data)),
+    )
 
 
 # ── Votes ──
@@ -277,14 +296,14 @@ PIPELINE = Method(
 HEARTBEATS = Method(
     _EXTENSION_SERVICE,
     "Heartbeats",
-    encode_append_entries,
-    lru_cache(maxsize=1)(decode_append_entries),
+    _with_cluster_id(PIPELINE).encode_request,
+    lru_cache(maxsize=1)(_with_cluster_id(PIPELINE).decode_request),
     encode_append_entries_response,
     lru_cache(maxsize=1)(decode_append_entries_response),
 )
 """The stream of heartbeats that confirm reads. It has one request in flight, and its messages mostly repeat."""
 
-METHODS: dict[type[Request], Method] = {
+_UNARY: dict[type[Request], Method] = {
     AppendEntriesRequest: Method(
         _RAFT_SERVICE,
         "AppendEntries",
@@ -342,6 +361,7 @@ METHODS: dict[type[Request], Method] = {
         _decode_ask_response,
     ),
 }
+METHODS = {kind: _with_cluster_id(method) for kind, method in _UNARY.items()}
 """The unary methods, by request type."""
 
 
@@ -365,7 +385,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest) -> bytes:
         size=request.size,
         snapshot_version=request.snapshot_version,
         lineage=request.lineage,
-    ).SerializeToString()
+    ).SerializeToString() + _encode_cluster_id(request)
 
 
 def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]:
@@ -404,7 +424,7 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
         message.snapshot_version,
         message.lineage,
     )
-    return request, message.data
+    return request.name_cluster(_decode_cluster_id(data)), message.data
 
 
 def encode_snapshot_chunk(data: bytes) -> bytes:

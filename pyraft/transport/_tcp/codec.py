@@ -11,7 +11,7 @@ unknown and missing keys, the newer string types, and structs encoded as arrays 
 pyraft extends the protocol with extra keys, which Go ignores, and with extra RPC types, on which a Go server
 closes the connection. Go's RPC types are 0 to 4, and the extensions start at 0x70: ``Standing`` requests a
 peer's term, log position and configuration, ``ReadIndex`` serves linearizable reads, and ``Ask`` is the
-application RPC behind ``Raft.ask``.
+application RPC behind ``Raft.ask``. Any request may end with the key ``ClusterID``.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ from .responses import (
     encode_standing_response,
     encode_vote_response,
 )
-from .values import APPEND_FIELDS, HEADER_FIELDS, get_header, get_uint, pack
+from .values import APPEND_FIELDS, HEADER_FIELDS, get_bytes, get_header, get_uint, pack
 
 if TYPE_CHECKING:
     from .reader import MessageReader
@@ -85,12 +85,17 @@ class RpcType:
     number: int
     name: str
     encode_request: Callable[[Any], bytes]
-    decode_request: Callable[[Fields], Any]
+    build_request: Callable[[Fields], Any]
     request_fields: Sequence[bytes]
     """The field names in the order of the Go struct."""
     encode_response: Callable[[Any], bytes]
     decode_response: Callable[[Fields], Any]
     response_fields: Sequence[bytes]
+
+    def decode_request(self, fields: Fields) -> Any:
+        """Return the request that ``fields`` describe, with its cluster ID if it has one."""
+        request = self.build_request(fields)
+        return request.name_cluster(get_bytes(fields, b"ClusterID")) if b"ClusterID" in fields else request
 
     @property
     def is_extension(self) -> bool:
@@ -108,6 +113,7 @@ class RpcType:
         return self.number >= 4
 
 
+_CLUSTER_ID = pack("ClusterID")
 _VOTE_FIELDS = (b"LastLogIndex", b"LastLogTerm")
 _SNAPSHOT_FIELDS = (
     *HEADER_FIELDS,
@@ -223,7 +229,11 @@ def encode_request(request: AnyRequest) -> bytes:
     call = _CALLS[type(request)]
     if call is INSTALL_SNAPSHOT:
         return call.encode_request(request)
-    data = bytes((call.number,)) + call.encode_request(request)
+    body, cluster_id = call.encode_request(request), request.cluster_id
+    if cluster_id:  # The first byte of a map counts up to 15 keys, and these requests have at most 12.
+        data = b"".join((bytes((call.number, body[0] + 1)), body[1:], _CLUSTER_ID, pack(cluster_id)))
+    else:
+        data = bytes((call.number,)) + body
     if len(data) > MAX_MESSAGE_BYTES:
         raise TransportError(
             f"{call.name} request is too large: {len(data)} bytes (limit: {MAX_MESSAGE_BYTES})"

@@ -197,6 +197,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest, early_response: boo
     with_configuration = request.snapshot_version > 0
     before_size: list[tuple[str, Any]] = [
         ("Addr", addr),
+        *([("ClusterID", request.cluster_id)] if request.cluster_id else ()),
         ("Configuration", encode_configuration(request.configuration) if with_configuration else None),
         ("ConfigurationIndex", request.configuration_index if with_configuration else 0),
         ("ID", header.id or None),
@@ -250,7 +251,7 @@ def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
         size,
         version,
         get_bytes(fields, b"Lineage"),
-    )
+    ).name_cluster(get_bytes(fields, b"ClusterID"))
 
 
 def snapshot_size(fields: Fields) -> int:

@@ -109,12 +109,12 @@ def test_both_sides_log_and_count_a_foreign_log(servers, caplog):
     tried, _ = servers.open("tried")
     shop.wait_for_leader(WAIT_TIMEOUT)
 
-    with caplog.at_level(logging.ERROR), pytest.raises(ForeignLogError):
+    with caplog.at_level(logging.WARNING), pytest.raises(ForeignLogError):
         shop.add_voter("tried", "tried", timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
     logged = {text.rpartition("[id=")[2].split()[0]: text for text in caplog.messages if "'tried'" in text}
     assert logged.keys() == {"shop", "tried"}
-    assert all("move its data directory away" in text for text in logged.values())
+    assert "move its data directory away" in logged["shop"] and "another cluster" in logged["tried"]
     assert shop.metrics()["foreign_logs_total"] == tried.metrics()["foreign_logs_total"] == 1
 
 
@@ -146,7 +146,7 @@ def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
         "the problem is reported",
     )
     eventually(
-        lambda: reports(foreign, "does not match the log of this server", "data directory away"),
+        lambda: reports(foreign, "another cluster"),
         "the foreign server reports it too",
     )
 

@@ -162,9 +162,8 @@ MUTANTS = [
             ),
             Edit(
                 "core/roles/candidate.py",
-                "                received = ask_peer(node.transport, voter, request, timeout)\n",
-                "                received = ask_peer(node.transport, voter, request, 10 * "
-                "node.config.election_timeout)\n",
+                "                received = node.call(voter, request, timeout)\n",
+                "                received = node.call(voter, request, 10 * node.config.election_timeout)\n",
             ),
         ),
     ),

@@ -46,6 +46,34 @@ MUTANTS = [
         "and terms",
     ),
     Mutant(
+        "cluster-id-not-compared",
+        "core/cluster_filter.py",
+        'if not named or state.cluster_id in (b"", named):',
+        "if True:",
+        "docs/design/replication.md: a server handles no request from another cluster",
+    ),
+    Mutant(
+        "cluster-id-not-sent",
+        "transport/base.py",
+        'request.name_cluster(cluster_id if peer.id else b"")',
+        "request",
+        "docs/design/replication.md: every request names its cluster",
+    ),
+    Mutant(
+        "cluster-id-required-of-empty-server",
+        "core/cluster_filter.py",
+        'state.cluster_id in (b"", named)',
+        "state.cluster_id == named",
+        "docs/design/replication.md: a request is rejected only if both sides have a cluster ID",
+    ),
+    Mutant(
+        "cluster-id-from-uncommitted-entry",
+        "core/state/node_state.py",
+        "if self.commit_index < ORIGIN_INDEX and self._commit_before_start < ORIGIN_INDEX:",
+        "if False:",
+        "§5.3: the next leader may replace the first leader's no-op",
+    ),
+    Mutant(
         "log-checksum-omits-data",
         "core/rules/log_checksum.py",
         "    parts = [log.data if log.type is COMMAND and not log.extensions else "

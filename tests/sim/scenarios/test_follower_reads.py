@@ -126,7 +126,9 @@ def test_sender_that_has_not_acknowledged_the_entry_is_sent_the_commit_index(pai
 
 def test_follower_that_has_just_rejected_the_leader_sends_no_term(pair, monkeypatch):
     terms, calls = [], pair.follower.raft._node.reader._calls
-    monkeypatch.setattr(read_index, "ask_peer", lambda _, peer, request, timeout: terms.append(request.term))
+    monkeypatch.setattr(
+        pair.follower.raft._node.context, "call", lambda peer, request, timeout: terms.append(request.term)
+    )
     hold(pair.cluster, pair.follower, "-main")
     leader = pair.node.state.configuration.find(pair.leader.id)
     for _ in range(2):
