@@ -86,7 +86,7 @@ def test_a_dry_run_rejects_a_server_of_another_cluster(server, tmp_path, capsys)
     ) as other:
         other.raft.wait_for_leader(30)
         assert dry_run(server, f"n2={address}") != 0
-    assert "belongs to another cluster" in capsys.readouterr().err
+    assert "another cluster answers" in capsys.readouterr().err
 
 
 def test_a_server_without_the_clusters_state_machine_is_rejected(tmp_path, capsys):
