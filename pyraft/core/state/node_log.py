@@ -248,8 +248,8 @@ class NodeLog:
         except Exception as error:
             raise StorageError(f"failed to read the commit index from the log store: {error}") from error
 
-    def check_reaches_commit(self, server_id: str) -> None:
-        """Verify that the log reaches the saved commit index.
+    def check_reaches_commit(self, server_id: str) -> int:
+        """Verify that the log reaches the saved commit index, and return that index.
 
         Raises:
             CorruptStoreError: If it does not, which means that log entries or an entire snapshot were lost.
@@ -261,6 +261,7 @@ class NodeLog:
                 "committed, so a snapshot or part of the log is lost. Remove this server from the cluster, "
                 "clear its data directory, and add it again"
             )
+        return committed
 
     def checkpoint_at(self, index: int) -> Checkpoint | None:
         """Return the term and checksum at ``index``, or None if either is unknown."""

@@ -73,8 +73,7 @@ class NodeState:
         lineage = b"" if snapshot is None else snapshot.lineage
         self.log = NodeLog(log_store, position, lineage, lambda: stable_store.get(_CHECKSUM_KEY) or b"")
         self.next_checksum_save = position.index + CHECKSUM_SAVE_INTERVAL
-        self.log.check_reaches_commit(server_id)
-        self._commit_before_start = self.log.stored_commit_index()
+        self._commit_before_start = self.log.check_reaches_commit(server_id)
         self.configurations = _read_configurations(log_store, self.log, snapshot)
         self.on_configuration: Callable[[], None] = lambda: None
 
