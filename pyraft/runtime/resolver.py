@@ -57,7 +57,7 @@ class Resolver:
             self._start(host)
 
     def resolve(self, host: str, deadline: float, *, fresh: bool = False) -> tuple[str, ...]:
-        """Look ``host`` up, and return its addresses in the system's order of preference.
+        """Look ``host`` up, and return its addresses. Those that were already known keep their order.
 
         If the lookup fails or is slow, the last known addresses are returned. A slow lookup continues in the
         background, and later calls use its answer.
@@ -82,7 +82,7 @@ class Resolver:
                 if name.addresses and not fresh:
                     deadline = min(deadline, started_at + _PATIENCE)
                 if not done.wait(max(deadline - self._runtime.now(), 0.0)) and not name.addresses:
-                    raise TimeoutError(f"DNS lookup of {host!r} timed out")
+                    raise TimeoutError(name.failure or f"DNS lookup of {host!r} timed out")
         finally:
             name.waiters.discard(done)
         if self._is_closed:
@@ -132,7 +132,10 @@ class Resolver:
             answers = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
             if not answers:
                 raise OSError("the name has no addresses")
-            name.addresses = tuple(dict.fromkeys(_ip_of(answer[4]) for answer in answers))
+            ips = [_ip_of(answer[4]) for answer in answers]
+            # Name servers shuffle their answers, and a caller that takes turns must not miss an address.
+            kept = [ip for ip in name.addresses if ip in ips]
+            name.addresses = tuple(dict.fromkeys(kept + ips))
         except ValueError as error:  # The name cannot be encoded for DNS.
             name.failure = f"invalid host name {host!r}: {error}"
         except Exception as error:
