@@ -32,11 +32,13 @@ from ..client.http.transport import (
     HttpResponse,
     SocketTransport,
     StatusError,
+    look_up,
     new_nonce,
     parse_events,
 )
 from ..errors import ConfigError, NotDeliveredError, OutcomeUnknownError, TransportError
 from ..runtime import ThreadRuntime
+from ..runtime.resolver import Resolver
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
 from .output import print_safely, printable, strip_quotes
 
@@ -106,7 +108,10 @@ class ClusterClient:
             endpoints = parse_endpoints(strip_quotes(options.servers), "--servers")
         except ConfigError as error:
             raise ExitError(USAGE, str(error)) from error
-        self._endpoints = EndpointPool(map(str, endpoints), False, self._runtime, in_order=True)
+        self._resolver = Resolver(self._runtime)
+        self._endpoints = EndpointPool(
+            map(str, endpoints), False, self._runtime, in_order=True, resolver=self._resolver
+        )
         self._retry = RetryPolicy(self._endpoints, self._runtime, "cli", fail_fast=True)
         self._timeout: float = options.timeout or DEFAULT_SECONDS
         probe_seconds = min(max(self._timeout / 3, _MIN_PROBE_SECONDS), _PROBE_SECONDS)
@@ -120,7 +125,7 @@ class ClusterClient:
             )
         context, connect_seconds = tls_contexts(options), min(self._timeout, CONNECT_SECONDS)
         self._new_transport = partial(
-            SocketTransport, self._runtime, read_token(options), context, connect_seconds
+            SocketTransport, self._runtime, read_token(options), context, connect_seconds, self._resolver
         )
 
     def request(
@@ -299,6 +304,8 @@ class ClusterClient:
         for attempts in count(1):
             endpoint = self._retry.endpoint
             try:
+                if not self._resolver.known(endpoint.host):  # The name may stand for several servers.
+                    look_up(self._resolver, endpoint, time.monotonic() + _PROBE_SECONDS)
                 if len(self._endpoints.all) > 1:
                     self._probe(endpoint)
                 # Leave time for a retry: a load balancer may have chosen a server that is paused or cut off.

@@ -25,6 +25,7 @@ from ..errors import (
     RaftError,
     UnsupportedProtocolError,
 )
+from ..runtime.resolver import Resolver
 from .cluster import read_token, tls_contexts
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
 from .output import print_safely, strip_quotes
@@ -37,9 +38,20 @@ _POLL_INTERVAL = 0.02
 def open_client(options: Namespace, ttl: float) -> Client:
     """Return a client for the connection options, or raise ``ConfigError`` if the servers are invalid."""
     runtime = ClientRuntime()
-    new_transport = partial(SocketTransport, runtime, read_token(options), tls_contexts(options))
+    resolver = Resolver(runtime)
+    new_transport = partial(
+        SocketTransport, runtime, read_token(options), tls_contexts(options), resolver=resolver
+    )
     servers = strip_quotes(options.servers)
-    return Client.over(new_transport, runtime, servers=servers, ttl=ttl, timeout=options.timeout, follow=True)
+    return Client.over(
+        new_transport,
+        runtime,
+        servers=servers,
+        ttl=ttl,
+        timeout=options.timeout,
+        follow=True,
+        resolver=resolver,
+    )
 
 
 def lock(options: Namespace) -> int:

@@ -12,6 +12,7 @@ from weakref import finalize
 from ..errors import CommandFailedError, ConfigError, ConflictError, NotAppliedError
 from ..futures import RaftFuture
 from ..runtime.durations import Duration
+from ..runtime.resolver import Resolver
 from ..store import commands
 from ..store.calls import MARK, MIGRATION_PENDING, MethodSpec, encode_call, pack_migration
 from ..store.changes import Entry, with_ttl
@@ -78,7 +79,7 @@ class Client:
             servers: The client addresses of one or more members, as ``"host:port,host:port"`` or a list. One
                 is enough, but a second lets the client start while the first is down. ``"unix:PATH"`` is a
                 Unix socket. ``"http://host:port"`` is also accepted, and ``"https://host:port"`` enables TLS,
-                with the system's CAs unless ``tls`` is given.
+                with the system's CAs unless ``tls`` is given. Each IP address of a host name counts as a server.
             ttl: Seconds without a keepalive after which the cluster expires this client's session and
                 releases its locks.
             timeout: Seconds after which a read or write fails if it has not completed.
@@ -101,8 +102,13 @@ class Client:
         def new_context() -> ClientContext:
             runtime = ClientRuntime()
             tls_context = None if tls is None else _tls_context_source(tls, runtime)
-            new_transport = partial(SocketTransport, runtime, _checked_token(token), tls_context)
-            return ClientContext(addresses, runtime, new_transport, ttl=ttl, timeout=timeout, follow=follow)
+            resolver = Resolver(runtime)
+            new_transport = partial(
+                SocketTransport, runtime, _checked_token(token), tls_context, resolver=resolver
+            )
+            return ClientContext(
+                addresses, runtime, new_transport, ttl=ttl, timeout=timeout, follow=follow, resolver=resolver
+            )
 
         self._open(new_context())
         self._context.reopen = new_context

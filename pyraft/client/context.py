@@ -6,7 +6,6 @@ collected. Its finalizer then stops the threads.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -37,6 +36,7 @@ from .session import ClientSession
 
 if TYPE_CHECKING:
     from ..runtime import Runtime
+    from ..runtime.resolver import Resolver
 
 _MIN_TTL = 0.1
 _MAX_SESSION_TTL = 86_400.0
@@ -119,6 +119,7 @@ class ClientContext:
         ttl: Duration,
         timeout: Duration,
         follow: bool,
+        resolver: Resolver | None = None,
     ) -> None:
         """Validate the settings without contacting a server.
 
@@ -132,7 +133,7 @@ class ClientContext:
         self.timeout = _checked_seconds("timeout", timeout, 0.001, LONGEST_TTL)
         self._longest_timeout = self.timeout  # Closing the client waits for calls with any timeout.
         self.ttl = checked_ttl(ttl)
-        self.endpoints = EndpointPool(servers, follow, runtime)
+        self.endpoints = EndpointPool(servers, follow, runtime, resolver=resolver)
         self._discovery_worker = SerialWorker(runtime, "pyraft-client-members")
         self._identity_check = IdentityCheck()
         self.endpoints.discover = self._start_discovery
@@ -405,16 +406,16 @@ class ClientContext:
             response = transport.request(
                 endpoint, HttpRequest("GET", "/v1/members?timeout=1"), _DISCOVERY_TIMEOUT
             )
-            if not self.endpoints.record_members_version(response.headers.get("pyraft-members")):
-                self.endpoints.schedule_discovery()  # The server is lagging or was removed.
+            details, version = response.details, response.headers.get("pyraft-members")
+            is_ours = self.endpoints.record_cluster(endpoint, details.get("cluster"))
+            if not is_ours or not self.endpoints.record_members_version(version):
+                self.endpoints.schedule_discovery()  # The server is lagging, or is not a member.
             elif response.status == 200 and response.headers.get("pyraft-follow") != "0":
-                members = json.loads(response.body).get("members")
+                members = details.get("members")
                 self.endpoints.update_members(self._identity_check.without_foreign(members, transport))
                 self.endpoints.verified = self._identity_check.verified
         except TransportError:
             self.endpoints.schedule_discovery()
-        except (ValueError, AttributeError):
-            pass  # The response is malformed; a later discovery tries again.
         finally:
             transport.close()
 

@@ -208,7 +208,7 @@ class ReadBatcher:
         except Exception as error:  # No error may kill the reader thread.
             if isinstance(error, TransportError):
                 self._attempt_timeout.record_failure()
-                retry.record_unreachable(endpoint)
+                retry.record_unreachable(endpoint, error)
             self._fail_over(retry, error)
             return
         finally:

@@ -407,7 +407,13 @@ class ClientSession:
         asked = max(seconds - _GRACE / 2, min(seconds, _MIN_ATTEMPT_TIMEOUT))
         separator = "&" if "?" in path else "?"
         request = HttpRequest(
-            method, f"{path}{separator}timeout={asked:.3f}", body, headers, should_send, wants_receipt=True
+            method,
+            f"{path}{separator}timeout={asked:.3f}",
+            body,
+            headers,
+            should_send,
+            wants_receipt=True,
+            is_probe=is_keepalive,
         )
         endpoint = self._retry.endpoint
         self._outbox.last_error = self._outbox.last_error or no_response_yet(endpoint)
@@ -415,9 +421,9 @@ class ClientSession:
             response = self._transport.request(endpoint, request, seconds + _GRACE)
         except RequestExpiredError:
             raise
-        except TransportError:
+        except TransportError as error:
             attempt.record_failure()
-            self._retry.record_unreachable(endpoint)
+            self._retry.record_unreachable(endpoint, error)
             raise
         self._endpoints.record_members_version(response.headers.get("pyraft-members"))
         if "pyraft-leader" in response.headers:

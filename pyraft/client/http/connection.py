@@ -87,6 +87,7 @@ class Connection:
         idle_timeout: If set, each socket call may take this many seconds, whatever the deadline.
         liveness: If set, a receive times out earlier if the server fails this check.
         will_close: Whether the server closes the connection after the current response.
+        is_interrupted: Whether ``interrupt`` was called.
     """
 
     def __init__(self, sock: socket.socket, now: Callable[[], float]) -> None:
@@ -94,6 +95,7 @@ class Connection:
         self.idle_timeout: float | None = None
         self.liveness: LivenessCheck | None = None
         self.will_close = False
+        self.is_interrupted = False
         self._sock = sock
         self._now = now
         self._timeout = 0.0  # The socket's current timeout.
@@ -177,6 +179,7 @@ class Connection:
 
     def interrupt(self) -> None:
         """Wake any thread that is blocked on the socket."""
+        self.is_interrupted = True
         with suppress(OSError):  # The socket is already closed.
             self._sock.shutdown(socket.SHUT_RDWR)
 

@@ -2,7 +2,8 @@
 
 A member advertises an address that is valid on its own host. Through a tunnel, or from outside its container,
 the same address (127.0.0.1:7100, for example) may lead to a member of another cluster, which would apply this
-client's commands. ``IdentityCheck`` therefore checks discovered addresses before they are used.
+client's commands. An address may also pass to another cluster later. Every request to a discovered address
+therefore names its cluster. Older servers ignore that, so ``IdentityCheck`` also checks the address in advance.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from .transport import Endpoint, HttpRequest, HttpTransport
 
 if TYPE_CHECKING:
     from ...runtime import Runtime
+    from ...runtime.resolver import Resolver
 
 _DISCOVERY_INTERVAL = 30.0
 """Seconds between member discoveries while no server reports a membership change."""
@@ -43,12 +45,19 @@ class EndpointPool:
     """
 
     def __init__(
-        self, addresses: str | Iterable[str], follow: bool, runtime: Runtime, *, in_order: bool = False
+        self,
+        addresses: str | Iterable[str],
+        follow: bool,
+        runtime: Runtime,
+        *,
+        in_order: bool = False,
+        resolver: Resolver | None = None,
     ) -> None:
         """Parse the configured addresses.
 
         Args:
             in_order: Start with the first server instead of a random one.
+            resolver: The transports' resolver, if they use DNS. Each IP address of a name is then an endpoint.
 
         Raises:
             ConfigError: No address is given, or an address is not ``host:port``.
@@ -60,6 +69,8 @@ class EndpointPool:
         self._discover_at = self._discovered_at = -inf
         self._members_version = 0  # The highest version of the member list that a server has reported.
         self._configured = parse_endpoints(addresses)
+        self._resolver = resolver
+        self._cluster = ""  # The ID of the cluster that the latest member list describes, if it has one.
         self._discovered: list[Endpoint] = []
         self._leader: Endpoint | None = None
         # For each skipped endpoint: until when it is skipped, and the length of that period.
@@ -70,13 +81,12 @@ class EndpointPool:
     @property
     def all(self) -> list[Endpoint]:
         """All known endpoints, with the configured ones first."""
-        return [
-            *self._configured,
-            *(endpoint for endpoint in self._discovered if endpoint not in self._configured),
-        ]
+        addresses = dict.fromkeys([*self._configured, *self._discovered])
+        return [endpoint for address in addresses for endpoint in self._endpoints_at(address)]
 
     def first(self) -> Endpoint:
         """Return the endpoint to try first."""
+        self._look_up_in_advance(self._configured)
         return self._leader or self._configured[self._start % len(self._configured)]
 
     def after(self, endpoint: Endpoint) -> Endpoint:
@@ -103,6 +113,26 @@ class EndpointPool:
             self.discover(endpoint)
         if type(index) is int:
             self.max_seen_index = max(self.max_seen_index, index)
+
+    def record_cluster(self, endpoint: Endpoint, cluster: Any) -> bool:
+        """Record the cluster ID in a member list from ``endpoint``, and return whether that list counts.
+
+        Only a configured address can move the client to another cluster, such as a rebuilt one.
+        """
+        if not isinstance(cluster, str) or not re.fullmatch("[0-9a-f]{1,128}", cluster):
+            return True  # Older servers send no ID.
+        if self._cluster not in ("", cluster):
+            if endpoint.address not in self._configured:
+                return False
+            self._members_version, self._discovered, self._leader = 0, [], None
+        self._cluster = cluster
+        return True
+
+    def with_cluster(self, endpoint: Endpoint) -> Endpoint:
+        """Return ``endpoint`` with the cluster's ID, unless it is configured or already has an ID."""
+        if endpoint.cluster or not self._cluster or endpoint.address in self._configured:
+            return endpoint
+        return endpoint._replace(cluster=self._cluster)
 
     def record_members_version(self, version: str | None) -> bool:
         """Record a server's version of the member list, and return whether it is the latest one known.
@@ -145,11 +175,11 @@ class EndpointPool:
         if self._leader is not None and address == str(self._leader):
             return  # Nearly every response repeats the hint, and parsing it is slow.
         endpoint = parse_advertised(address) if self.follow and address else None
-        if endpoint is None or self._is_avoided(endpoint):
+        if endpoint is None:
             return
         if endpoint in self._configured or endpoint in self._discovered:
-            self._leader = endpoint
-        else:
+            self._leader = self._usable_at(endpoint) or self._leader
+        elif not self._is_avoided(endpoint):
             self.schedule_discovery()
 
     def leader_for_reads(self, address: str) -> Endpoint | None:
@@ -160,10 +190,10 @@ class EndpointPool:
         draw stale reads and watches to the leader.
         """
         endpoint = parse_advertised(address) if self.follow else None
-        if endpoint is None or self._is_avoided(endpoint):
+        if endpoint is None:
             return None
         is_verified = endpoint in self.verified and endpoint in self._discovered
-        return endpoint if is_verified or endpoint in self._configured else None
+        return self._usable_at(endpoint) if is_verified or endpoint in self._configured else None
 
     @property
     def leader(self) -> Endpoint | None:
@@ -177,11 +207,25 @@ class EndpointPool:
         advertised = [
             parse_advertised(member.get("clients")) for member in members if isinstance(member, dict)
         ]
-        self._discovered = [endpoint for endpoint in advertised if endpoint is not None][
-            :_MAX_DISCOVERED
-        ] or self._discovered
+        addresses = [address for address in advertised if address is not None][:_MAX_DISCOVERED]
+        self._discovered = addresses or self._discovered
+        self._look_up_in_advance(addresses)
         if self._leader not in self.all:
             self._leader = None
+
+    def _endpoints_at(self, address: Endpoint) -> list[Endpoint]:
+        """Return an endpoint for each IP address of a host, or a single one while none is known."""
+        count = 0 if self._resolver is None else len(self._resolver.known(address.host))
+        return [self.with_cluster(address._replace(choice=choice)) for choice in range(max(count, 1))]
+
+    def _usable_at(self, address: Endpoint) -> Endpoint | None:
+        return next((each for each in self._endpoints_at(address) if not self._is_avoided(each)), None)
+
+    def _look_up_in_advance(self, addresses: list[Endpoint]) -> None:
+        """Start the first lookup of each name now, because DNS may be down by the time of a failover."""
+        for address in addresses:
+            if self._resolver is not None and not address.is_unix and not self._resolver.known(address.host):
+                self._resolver.refresh(address.host)
 
     def _is_avoided(self, endpoint: Endpoint) -> bool:
         until, _ = self._avoided.get(endpoint, (-inf, 0.0))

@@ -113,7 +113,7 @@ class EventStream(ABC):
         except TransportError as raised:
             error = raised
             if isinstance(error, NotDeliveredError):
-                self._retry.record_unreachable(endpoint)
+                self._retry.record_unreachable(endpoint, error)
         except (ValueError, KeyError, TypeError, AttributeError) as raised:
             error = TransportError(f"{endpoint} is not a pyraft server: invalid event ({raised!r:.200})")
         else:

@@ -20,7 +20,7 @@ from ...errors import (
     StateFullError,
     UnsupportedProtocolError,
 )
-from .transport import Endpoint, HttpResponse
+from .transport import Endpoint, ForeignClusterError, HttpResponse
 
 if TYPE_CHECKING:
     import random
@@ -149,7 +149,8 @@ class RetryPolicy:
         """The server for the current attempt."""
         if self._endpoint is None:
             self._endpoint = self._endpoints.first()
-        return self._endpoint
+        # A cluster that is being upgraded may report its ID only after this server was chosen.
+        return self._endpoints.with_cluster(self._endpoint)
 
     def prefer_leader(self) -> None:
         """Send the next request to the leader, if it is known."""
@@ -166,8 +167,10 @@ class RetryPolicy:
         self._last_denial = ""
         self._reset_denials()
 
-    def record_unreachable(self, endpoint: Endpoint) -> None:
-        """Record that ``endpoint`` did not respond."""
+    def record_unreachable(self, endpoint: Endpoint, error: Exception | None = None) -> None:
+        """Record that no member responded at ``endpoint``."""
+        if isinstance(error, ForeignClusterError):
+            self._endpoints.schedule_discovery()
         if self._fail_fast:
             self._denied.add(endpoint)
         else:

@@ -2,24 +2,28 @@
 
 A request's deadline covers the entire exchange, so a server that sends its response very slowly cannot extend
 it.
+
+A NAT or a proxy may forget an idle connection without closing it. A connection that is in doubt therefore
+carries a request only after it has answered a harmless probe. The transport never resends a request.
 """
 
 from __future__ import annotations
 
-import encodings.idna  # noqa: F401  (otherwise the first DNS lookup imports it on a background thread)
 import json
 import os
 import socket
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from weakref import WeakSet
 
 from ...errors import NotDeliveredError, TransportError
 from ...runtime.process import patching_library
+from ...runtime.resolver import Resolver, socket_address
 from ...runtime.unix_sockets import connect_unix
 from .connection import Connection, FramingError, LivenessCheck, ResponseStream, encode_head
 
@@ -30,6 +34,13 @@ _MAX_RESPONSE_BYTES = 64 << 20
 _MAX_LINE_BYTES = 64 << 20
 _CHUNK_BYTES = 512 * 1024
 CONNECT_SECONDS = 3.0
+_LOOKUP_SECONDS = 0.25
+"""Seconds that a new connection waits for DNS. A slower lookup continues, and serves later connections."""
+_PROOF_SECONDS = 1.0
+"""Seconds for which a response proves that its connection works."""
+_MIN_PROBE_SECONDS, _PROBE_ROUND_TRIPS = 0.5, 3
+_TCP_KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
+"""HTTP cannot probe a connection that awaits a slow response, so the kernel does. The times are in seconds."""
 _KEEPALIVE_GRACE = 2.0
 """Seconds by which the keepalive of a stream may be late."""
 _STREAM_START_SECONDS = 3.0
@@ -52,10 +63,22 @@ if hasattr(os, "register_at_fork"):
 
 
 class Endpoint(NamedTuple):
-    """The address at which a server listens for clients. A Unix socket has its path as ``host``, and port 0."""
+    """The address at which a server listens for clients. A Unix socket has its path as ``host``, and port 0.
+
+    Attributes:
+        choice: The position of this server among the IP addresses of ``host``.
+        cluster: The ID of the cluster whose member list named this address. Empty if any cluster may respond.
+    """
 
     host: str
     port: int
+    choice: int = 0
+    cluster: str = ""
+
+    @property
+    def address(self) -> Endpoint:
+        """The host and the port alone, as they are configured or advertised."""
+        return Endpoint(self.host, self.port)
 
     @property
     def is_unix(self) -> bool:
@@ -86,6 +109,8 @@ class HttpRequest:
     """
     liveness: LivenessCheck | None = None
     """If set, a transport may give up early on a server that fails this check."""
+    is_probe: bool = False
+    """Whether the request is harmless and answered at once, so that no probe needs to precede it."""
 
 
 @dataclass(slots=True)
@@ -153,6 +178,10 @@ class HandshakeRejectedError(NotDeliveredError):
     """The server closed the connection after the TLS handshake, probably because of the client certificate."""
 
 
+class ForeignClusterError(NotDeliveredError):
+    """The server ignored the request, because it does not belong to the endpoint's cluster."""
+
+
 class StatusError(Exception):
     """A server responded with an unexpected status."""
 
@@ -170,13 +199,16 @@ class SocketTransport(HttpTransport):
         token: str | None = None,
         context: Callable[[], ssl.SSLContext] | None = None,
         connect_seconds: float = CONNECT_SECONDS,
+        resolver: Resolver | None = None,
     ) -> None:
         """Create a transport without connecting.
 
         Args:
             context: Returns the TLS context for each new connection. None disables TLS.
             connect_seconds: Timeout for opening a connection.
+            resolver: The resolver to share with other transports and the endpoint pool.
         """
+        self._resolver = resolver or Resolver(runtime)
         self._runtime = runtime
         self._headers = {} if token is None else {"authorization": f"Bearer {token}"}
         self._context = context
@@ -185,6 +217,8 @@ class SocketTransport(HttpTransport):
         self._endpoint: Endpoint | None = None
         self._host = ""  # The Host header for ``_endpoint``.
         self._connection: Connection | None = None
+        self._responded_at = -inf  # On the suspend-aware clock, because a NAT's timers run during suspend.
+        self._round_trip = inf  # The seconds that the connection's fastest exchange took.
         self._stream_start_seconds = _STREAM_START_SECONDS
         self._is_closed = False
         self._is_busy = False
@@ -206,6 +240,7 @@ class SocketTransport(HttpTransport):
         except _CONNECTION_ERRORS as error:
             self._disconnect()
             raise _no_response(endpoint, error) from error
+        self._responded_at = self._runtime.through_sleep()
         if reply.status < 300:
             self._expects_receipts = "pyraft-receipts" in reply.headers
         elif nonce and reply.details.get("receipt") == f"{nonce} {reply.status}":
@@ -215,6 +250,8 @@ class SocketTransport(HttpTransport):
         # After a denial, a new connection through a load balancer may reach another server.
         if connection.will_close or reply.is_denial:
             self._disconnect()
+        if reply.status == 421 and reply.details.get("foreign") and not reply.lacks_receipt:
+            raise ForeignClusterError(f"{endpoint} responded: {reply.details.get('error')}")
         return reply
 
     def stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
@@ -334,46 +371,95 @@ class SocketTransport(HttpTransport):
 
     def _send(self, endpoint: Endpoint, request: HttpRequest, deadline: float, nonce: str = "") -> _Incoming:
         connection = self._connection
-        if connection is None or endpoint != self._endpoint or connection.is_stale():
+        if (
+            connection is None
+            or endpoint != self._endpoint
+            or not self._prepare_reuse(connection, deadline, not (request.is_probe or endpoint.is_unix))
+        ):
             connection = self._open(endpoint, deadline)
-        connection.deadline, connection.liveness = deadline, request.liveness
+        connection.liveness = request.liveness
         if not request.should_send():
             raise RequestExpiredError("the deadline passed before the request was sent")
         return self._exchange(endpoint, connection, request, nonce)
 
+    def _prepare_reuse(self, connection: Connection, deadline: float, needs_proof: bool) -> bool:
+        """Return whether an idle connection works. If it does, set its deadline, allowing for a probe's time."""
+        if connection.is_stale():
+            return False
+        if needs_proof and self._runtime.through_sleep() - self._responded_at >= _PROOF_SECONDS:
+            started = self._runtime.now()
+            seconds = max(_PROBE_ROUND_TRIPS * self._round_trip, _MIN_PROBE_SECONDS)
+            try:
+                # Leave half of the attempt for a new connection.
+                if not self._probe(connection, min(started + seconds, (started + deadline) / 2)):
+                    return False
+            except _CONNECTION_ERRORS as error:
+                if connection.is_interrupted:
+                    self._disconnect()
+                    raise NotDeliveredError("the request was interrupted before it was sent") from error
+                return False
+            deadline += self._runtime.now() - started
+        connection.deadline = deadline
+        return True
+
     def _open(self, endpoint: Endpoint, deadline: float) -> Connection:
-        connection = self._connect(endpoint, deadline)
-        if self._context is None or endpoint.is_unix or self._verify_accepted(endpoint, connection, deadline):
-            return connection
-        return self._connect(endpoint, deadline)
+        """Open a connection and set its deadline, allowing for the time of the DNS lookup.
+
+        Raises:
+            HandshakeRejectedError: The server closed the TLS connection or did not respond.
+            NotDeliveredError: No connection was established.
+        """
+        self._disconnect()
+        if self._runtime.is_forked() and self._runtime.on_own_thread():
+            self._runtime.signal().wait()  # A greenlet that survived a fork must not act for the parent.
+        started = self._runtime.now()
+        ips = look_up(self._resolver, endpoint, started + _LOOKUP_SECONDS)
+        deadline += self._runtime.now() - started
+        connection = self._connect(endpoint, ips, deadline)
+        # In TLS 1.3, the server checks the certificate after the handshake has completed on the client. A
+        # command sent immediately would fail with an unknown outcome.
+        try:
+            if self._context is None or endpoint.is_unix or self._probe(connection, deadline):
+                return connection
+        except _CONNECTION_ERRORS as error:
+            self._disconnect()
+            raise HandshakeRejectedError(
+                f"{endpoint} closed the connection after the TLS handshake, and may require a different client "
+                f"certificate ({describe_error(error)})"
+            ) from error
+        return self._connect(endpoint, ips, deadline)
 
     def _exchange(
         self, endpoint: Endpoint, connection: Connection, request: HttpRequest, nonce: str = ""
     ) -> _Incoming:
         """Send ``request`` and read the head of the response."""
         target, headers = _with_nonce(request.target, nonce), {**self._headers, **request.headers}
+        if endpoint.cluster:
+            headers["pyraft-cluster"] = endpoint.cluster  # Older servers would reject an unknown parameter.
         try:
             head = encode_head(request.method, target, self._host, headers, len(request.body))
         except ValueError as error:
             raise NotDeliveredError(f"cannot send the request to {endpoint}: {error}") from error
         try:
+            started = self._runtime.now()
             connection.send(head + request.body)
-            return _Incoming(connection, *connection.read_head(request.method))
+            incoming = _Incoming(connection, *connection.read_head(request.method))
+            self._round_trip = min(self._round_trip, self._runtime.now() - started)
+            return incoming
         except _CONNECTION_ERRORS as error:
             self._disconnect()
             raise _no_response(endpoint, error) from error
 
-    def _connect(self, endpoint: Endpoint, deadline: float) -> Connection:
+    def _connect(self, endpoint: Endpoint, ips: tuple[str, ...], deadline: float) -> Connection:
         self._disconnect()
-        if self._runtime.is_forked() and self._runtime.on_own_thread():
-            self._runtime.signal().wait()  # A greenlet that survived a fork must not act for the parent.
         seconds = min(deadline - self._runtime.now(), self._connect_seconds)
         try:
             self._host = _host_header(endpoint)
-            sock = _open_socket(endpoint, max(seconds, 0.001), self._context)
+            sock = _open_socket(endpoint, ips, max(seconds, 0.001), self._context)
         except (OSError, ValueError) as error:  # ValueError means that the host name is invalid.
             raise NotDeliveredError(f"failed to connect to {endpoint}: {describe_error(error)}") from error
         connection = Connection(sock, self._runtime.now)
+        connection.deadline, self._round_trip = deadline, inf
         if patching_library(type(sock)) is not None:
             _green_connections.add(connection)
         self._connection, self._endpoint = connection, endpoint
@@ -382,27 +468,15 @@ class SocketTransport(HttpTransport):
             raise NotDeliveredError("the client is closed")
         return connection
 
-    def _verify_accepted(self, endpoint: Endpoint, connection: Connection, deadline: float) -> bool:
-        """Verify that the server accepted the client certificate, and return whether the connection is
-        reusable.
+    def _probe(self, connection: Connection, deadline: float) -> bool:
+        """Exchange a harmless request on ``connection``, and return whether the connection is reusable.
 
-        In TLS 1.3, the server checks the certificate after the handshake has completed on the client. A
-        command sent immediately would fail with an unknown outcome, so a harmless request goes first.
-
-        Raises:
-            HandshakeRejectedError: The server closed the connection or did not respond.
+        Any status counts as a response. Without a response, one of ``_CONNECTION_ERRORS`` is raised.
         """
-        connection.deadline = deadline
-        try:
-            connection.send(encode_head("GET", "/v1/health", self._host, self._headers, 0))
-            connection.read_head("GET")
-            connection.read_body(_MAX_RESPONSE_BYTES)
-        except _CONNECTION_ERRORS as error:
-            self._disconnect()
-            raise HandshakeRejectedError(
-                f"{endpoint} closed the connection after the TLS handshake, and may require a different client "
-                f"certificate ({describe_error(error)})"
-            ) from error
+        connection.deadline, connection.liveness = deadline, None
+        connection.send(encode_head("GET", "/v1/health", self._host, self._headers, 0))
+        connection.read_head("GET")
+        connection.read_body(_MAX_RESPONSE_BYTES)
         return not connection.will_close and not connection.is_stale()
 
     def _disconnect(self) -> None:
@@ -419,15 +493,51 @@ class _Incoming(NamedTuple):
     headers: dict[str, str]
 
 
+def look_up(resolver: Resolver, endpoint: Endpoint, deadline: float) -> tuple[str, ...]:
+    """Return the IP addresses of the endpoint's host, starting with its own. A Unix socket has none.
+
+    Raises:
+        NotDeliveredError: No address is known by ``deadline``.
+    """
+    if endpoint.is_unix:
+        return ()
+    try:
+        ips = resolver.resolve(endpoint.host, deadline, fresh=True)
+    except OSError as error:
+        raise NotDeliveredError(f"failed to connect to {endpoint}: {error}") from error
+    return ips[endpoint.choice :] + ips[: endpoint.choice]
+
+
+def _connect_tcp(ips: tuple[str, ...], port: int, seconds: float) -> socket.socket:
+    """Connect to the first of ``ips`` that does not reject the connection, as ::1 often does for localhost."""
+    for ip in ips:
+        try:
+            family, address = socket_address(ip, port)
+            with ExitStack() as on_failure:
+                sock = on_failure.enter_context(socket.socket(family))
+                sock.settimeout(seconds)
+                sock.connect(address)
+                on_failure.pop_all()
+            break
+        except OSError as error:
+            if isinstance(error, TimeoutError) or ip == ips[-1]:
+                raise
+    return sock
+
+
 def _open_socket(
-    endpoint: Endpoint, seconds: float, context: Callable[[], ssl.SSLContext] | None
+    endpoint: Endpoint, ips: tuple[str, ...], seconds: float, context: Callable[[], ssl.SSLContext] | None
 ) -> socket.socket:
     """Connect to ``endpoint``, and complete the TLS handshake if there is a ``context``."""
     if endpoint.is_unix:
         return connect_unix(endpoint.host, seconds)
-    sock = socket.create_connection(endpoint, timeout=seconds)
+    sock = _connect_tcp(ips, endpoint.port, seconds)
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _TCP_KEEPALIVE.items():
+            with suppress(AttributeError, OSError):  # Each platform has only some of the options.
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
         return sock if context is None else context().wrap_socket(sock, server_hostname=endpoint.host)
     except BaseException:
         sock.close()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ..._advice import to_cli_advice
+from ...core.rules.log_checksum import ORIGIN_INDEX
 from ...errors import (
     CommandFailedError,
     CommandTooLargeError,
@@ -25,7 +26,7 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...fsm import FSM
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ..gateway.gateway import Gateway
 from ..gateway.proposals import InvalidCommandError, NotFoundError
 from ..gateway.reads import NO_STORE
@@ -78,6 +79,7 @@ class App:
         if self.gateway.transfers is None:  # Applications that share a gateway also share the transfer limit.
             self.gateway.transfers = BackupStreams(self.gateway.upload_directory)
         self._guard = Authorizer() if guard is None else guard
+        self._internals = RaftInternals(raft)
         self._allows_following = True
         self._budget = MemoryBudget()
         self._watches: Watches | None = None
@@ -113,6 +115,9 @@ class App:
         query = request.raw_query
         try:
             request.parse_url()
+            # Check this before the credentials, or the client would blame its token.
+            if cluster := request.headers.get(b"pyraft-cluster"):
+                self._check_cluster(cluster)
             route, name = find_route(request)
             if not route.is_probe:
                 self._guard.check(request, route.right)
@@ -158,6 +163,19 @@ class App:
                 f"the request may have been applied, but its response could not be sent: {error}"
             )
             await write(send, _error_response(unknown if is_change else error, query), None, self._budget)
+
+    def _check_cluster(self, expected: bytes) -> None:
+        """Raise ``HttpError`` if this server belongs, or may come to belong, to a cluster other than ``expected``.
+
+        A request could otherwise wait on an empty server until another cluster has added that server. Some
+        logs, such as those that Go began, never have an ID, and their servers accept every request.
+        """
+        is_settled = self.gateway.raft.commit_index >= ORIGIN_INDEX  # Read this first: it decides the ID.
+        own = self._internals.cluster_id
+        if own and own.hex().encode() != expected:
+            raise HttpError(421, "another cluster answers at this address", foreign=True)
+        if not own and not is_settled:
+            raise HttpError(421, "this server does not know its cluster yet", foreign=True)
 
     async def _handle_traced(self, route: Route, request: Request, name: str, query: bytes) -> Response:
         """Call the route's handler inside a span."""

@@ -25,6 +25,7 @@ from ...errors import (
     ReadTimeoutError,
     UnsupportedProtocolError,
 )
+from ...raft import RaftInternals
 from ...store import Entry, check_command, commands, extensions
 from ...store.codec import command_error, pack
 from ..gateway.gateway import Gateway
@@ -328,7 +329,9 @@ async def _members(gateway: Gateway, request: Request, name: str) -> Response:
     # If no leader confirms the read in time, respond with the local configuration.
     with suppress(ReadTimeoutError, UnsupportedProtocolError):
         await gateway.refresh(0.0, min(request.timeout, _MEMBERS_SECONDS))
-    return json_response(200, {"members": await _describe_members(gateway, request.timeout)})
+    members = await _describe_members(gateway, request.timeout)
+    cluster = RaftInternals(gateway.raft).cluster_id.hex() or None
+    return json_response(200, {"members": members, "cluster": cluster})
 
 
 async def _describe_members(gateway: Gateway, timeout: float = MAX_TIMEOUT) -> list[dict[str, Any]]:

@@ -28,10 +28,9 @@ def replace(stack, root, old, number, clients):
     )
     stack.enter_context(server)
     eventually(lambda: server.raft.status().configuration.is_voter(id), "the server is a voter")
-    host, port = server.clients.split(":")
     for client in clients:
         eventually(
-            lambda client=client: (host, int(port)) in client._context.endpoints.all,
+            lambda client=client: server.clients in map(str, client._context.endpoints.all),
             "the client knows the new server",
         )
     gateway = server._app.gateway

@@ -1,0 +1,75 @@
+"""Tests for discovered addresses that pass to another cluster."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from pyraft import Client, NotAppliedError
+from pyraft.client.context import ClientRuntime
+from pyraft.client.http.endpoints import EndpointPool
+from pyraft.server import Server
+from pyraft.server.http.routes import _ROUTES
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import running, send_http
+from tests.support.ports import free_ports
+
+
+def alone(path, clients):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    return Server(
+        path, id="n1", address=address, clients=clients, bootstrap={"n1": address}, config=config(1.0)
+    )
+
+
+def test_every_route_ignores_a_request_for_another_cluster(tmp_path):
+    with running(tmp_path, 1) as (server,):
+        assert send_http(server, "PUT", "/v1/keys/1", b"secret").status == 204
+        for resource, methods in _ROUTES.items():
+            for method in methods:
+                response = send_http(
+                    server, method, f"/v1/{resource.replace('/', '/1', 1)}", pyraft_cluster="00"
+                )
+                assert response.status == 421
+                assert response.json == {"error": "another cluster answers at this address", "foreign": True}
+                assert {name for name in response.headers if "pyraft" in name} <= {"pyraft-receipts"}
+        cluster = send_http(server, "GET", "/v1/members").json["cluster"]
+        assert send_http(server, "GET", "/v1/keys/1", pyraft_cluster=cluster).body == b"secret"
+
+
+def test_an_empty_server_does_not_hold_a_request_for_its_future_cluster(tmp_path):
+    with Server(tmp_path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0", standby=True) as server:
+        assert send_http(server, "PUT", "/v1/keys/a", b"1", pyraft_cluster="00").status == 421
+
+
+@pytest.mark.slow
+def test_only_a_configured_address_may_lead_to_another_cluster(tmp_path):
+    with ExitStack() as stack:
+        with running(tmp_path / "ours", 2) as (configured, discovered):
+            client = stack.enter_context(Client(configured.clients, timeout=WAIT_TIMEOUT))
+            client.get("a").result()
+            eventually(lambda: len(client._context.endpoints.all) == 2, "the client knows both members")
+        foreign = stack.enter_context(alone(tmp_path / "foreign", discovered.clients))
+        assert send_http(foreign, "PUT", "/v1/keys/a", b"foreign").status == 204
+        hasty, watch = client.with_timeout(1.5), client.watch()
+        write, read = hasty.put("a", b"ours"), hasty.get("a")
+        assert isinstance(write.exception(), NotAppliedError)
+        assert read.exception() is not None
+
+        rebuilt = stack.enter_context(alone(tmp_path / "rebuilt", configured.clients))
+        assert next(watch).puts == {}
+        client.put("a", b"rebuilt").result()
+        assert send_http(rebuilt, "GET", "/v1/keys/a").body == b"rebuilt"
+        assert send_http(foreign, "GET", "/v1/keys/a").body == b"foreign"
+
+
+def test_the_member_list_of_a_rebuilt_cluster_counts_despite_its_lower_version():
+    pool = EndpointPool("outer:1", True, ClientRuntime())
+    pool.record_cluster(pool.first(), "0a")
+    pool.record_members_version("100")
+    pool.update_members([{"clients": "inner:1"}])
+    outer, inner = pool.all
+    assert (outer.cluster, inner.cluster) == ("", "0a")
+    assert not pool.record_cluster(inner, "0b")
+    assert pool.record_cluster(outer, "0b")
+    assert pool.record_members_version("1")
+    assert pool.all == [outer]

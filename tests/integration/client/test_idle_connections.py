@@ -1,0 +1,66 @@
+"""Tests that a connection answers a probe before it carries a request after a quiet spell."""
+
+import threading
+import time
+from contextlib import closing, contextmanager
+
+import pytest
+
+from pyraft.client.context import ClientRuntime
+from pyraft.client.http.endpoints import parse_endpoints
+from pyraft.client.http.transport import HttpRequest, SocketTransport
+from pyraft.errors import NotDeliveredError
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.scripted_http import Mock
+
+PROBE, WRITE = "/v1/health", "/write"
+
+
+@contextmanager
+def connected(responds):
+    """Yield a function that writes after some idle seconds, the paths on each connection, and the transport.
+
+    ``responds`` receives the paths on a connection so far, and returns whether the last gets a response.
+    """
+    connections, clock, runtime = {}, [0.0], ClientRuntime()
+    runtime.through_sleep = lambda: clock[0]
+
+    def answer(method, path, body):
+        paths = connections.setdefault(threading.current_thread(), [])
+        paths.append(path)
+        return (200, b"") if responds(paths) else None
+
+    def write(idle=0):
+        clock[0] += idle
+        transport.request(*parse_endpoints(address), HttpRequest("POST", WRITE), WAIT_TIMEOUT)
+
+    with Mock(answer).running() as address, closing(SocketTransport(runtime)) as transport:
+        write()
+        yield write, connections.values(), transport
+
+
+def test_a_forgotten_connection_is_replaced_before_the_request_is_sent():
+    with connected(lambda paths: len(paths) == 1) as (write, connections, _):
+        write(idle=60)
+        assert [*connections] == [[WRITE, PROBE], [WRITE]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", ["link", "handler"])
+def test_a_slow_connection_is_kept_and_a_busy_one_is_not_probed(slow):
+    def responds(paths):
+        if slow == "link" or paths[1:] == [PROBE, WRITE]:
+            time.sleep(0.7)
+        return True
+
+    with connected(responds) as (write, connections, _):
+        write(idle=60)
+        write()
+        assert [*connections] == [[WRITE, PROBE, WRITE, WRITE]]
+
+
+def test_an_interrupt_during_the_probe_cancels_the_request():
+    with connected(lambda paths: len(paths) == 1 or transport.interrupt()) as (write, connections, transport):
+        with pytest.raises(NotDeliveredError):
+            write(idle=60)
+        assert [*connections] == [[WRITE, PROBE]]
