@@ -89,7 +89,8 @@ spec:
             - |
               case ",$MEMBERS" in
                 *",$POD_NAME="*) set -- --members "$MEMBERS" ;;
-                *) set -- --join "pyraft-0.$DOMAIN:7000" --advertise "$POD_NAME.$DOMAIN:7000" ;;
+                *) set -- --join "pyraft-0.$DOMAIN:7000,pyraft-1.$DOMAIN:7000,pyraft-2.$DOMAIN:7000" \
+                     --advertise "$POD_NAME.$DOMAIN:7000" ;;
               esac
               # Accept every form in which cluster DNS resolves the two services and this pod.
               for name in pyraft-clients pyraft "$POD_NAME.pyraft"; do

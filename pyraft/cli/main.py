@@ -241,7 +241,9 @@ def _add_serving(commands: Any) -> None:
         help="initial members of a new cluster, including this server",
     )
     serve.add_argument(
-        "--join", metavar="HOST:PORT", help="join a running cluster through the member at this address"
+        "--join",
+        metavar="HOST:PORT,...",
+        help="join a running cluster through any of these addresses, skipping this server's own",
     )
     serve.add_argument(
         "--standby",

@@ -46,7 +46,7 @@ def embed(
     store: bool = True,
     address: str | None = None,
     advertise: str | None = None,
-    join: str | None = None,
+    join: str | Iterable[str] | None = None,
     clients: str | None = None,
     tls: Tls | None = None,
     rights: AccessList | None = None,
@@ -84,7 +84,7 @@ def embed(
         store: Whether to serve keys, locks and queues beside ``fsm``, as for ``pyraft.server.Server``.
         address: The "host:port" to listen on for other members. Defaults to this member's in ``members``.
         advertise: The address at which other members reach this one. Defaults to this member's in ``members``.
-        join: The "host:port" of a member of a running cluster to join, instead of bootstrapping one.
+        join: The addresses of members of a running cluster to join instead of bootstrapping one, as for ``Server``.
         clients: A "host:port" on which the member also serves HTTP, for the dashboard, Prometheus and remote
             clients. An address other than loopback requires ``tls``, ``rights`` or ``insecure``.
         tls: Certificates for the member port and for ``clients``.
@@ -152,7 +152,11 @@ def _checked_seconds(name: str, value: object) -> float:
 
 
 def _member_addresses(
-    id: str, members: Mapping[str, str] | None, address: str | None, advertise: str | None, join: str | None
+    id: str,
+    members: Mapping[str, str] | None,
+    address: str | None,
+    advertise: str | None,
+    join: str | Iterable[str] | None,
 ) -> Message:
     """Return the arguments of ``Server`` that say where the member listens and how it finds its cluster."""
     if not id or not isinstance(id, str):
@@ -172,7 +176,8 @@ def _member_addresses(
         "address": address,
         "advertise": None if advertise == address else advertise,
         "bootstrap": dict(members) if members and join is None else None,
-        "join": join,
+        # Sorted, because all processes must have equal settings and the order of a set differs between them.
+        "join": sorted(join, key=str) if isinstance(join, Iterable) and not isinstance(join, str) else join,
     }
 
 

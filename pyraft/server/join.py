@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-import json
 import logging
-from collections.abc import Callable
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
-from ssl import SSLError
-from typing import TYPE_CHECKING
+from ssl import SSLContext, SSLError
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from .._addresses import split_address
-from ..errors import ConfigError, RaftError
+from .._addresses import check_dialable, split_address
+from ..client.http.connection import FramingError
+from ..client.http.endpoints import needs_tls, split_servers, strip_url
+from ..client.http.transport import Endpoint, HttpRequest, HttpResponse, SocketTransport, look_up
+from ..errors import ConfigError, RaftError, TransportError
 from ..raft import Raft, RaftInternals
-from ..runtime import Signal
+from ..runtime import Runtime, Signal
 from ..runtime.fs import disk_errors, sync_directory, write_durably
+from ..runtime.resolver import Resolver
 from ..store.codec import pack, unpack
 from .gateway.proposals import VERSION, ProposalOutcome, describe_request
 
 if TYPE_CHECKING:
+    from ..transport.base import Transport
     from ..transport.tls import Tls
 
 _log = logging.getLogger(__name__)
@@ -31,12 +36,45 @@ receives the removal of its own ID while it catches up.
 _RETRY_SECONDS = 1.0
 _JOIN_TIMEOUT = 60.0
 _PROBE_TIMEOUT = 5.0
+_LOOKUP_SECONDS = 1.0
 _NEEDS_ADMIN = "its client port requires the admin right; join through its member port instead"
 _MAX_CLUSTER_CHECKS = 10
 _MISMATCHES_BEFORE_WARNING = 3
 """Consecutive mismatches required before warning. A member that was down learns of new members only some time
 after it finds a leader.
 """
+
+
+def parse_join(
+    join: object, own: Container[object], transport: Transport | None, tls: Tls | None
+) -> list[str]:
+    """Return the addresses in the ``join`` argument, without those in ``own``.
+
+    Raises:
+        ConfigError: If an address is invalid, or no other address remains.
+    """
+    is_list = isinstance(join, Iterable) and not isinstance(join, str | bytes)
+    # The address of a custom transport may contain any character, so it is never split.
+    addresses = split_servers(join if is_list or (isinstance(join, str) and transport is None) else [join])
+    if transport is None:
+        if needs_tls(addresses, None if tls is None else "the server's certificate") and tls is None:
+            raise ConfigError("join starts with https://, but this server has no TLS certificate")
+        addresses = [strip_url(address, "join") for address in addresses]
+    for address in addresses or [""]:
+        if transport is None:
+            split_address(address, "join")
+            check_dialable(address)
+        elif address and isinstance(address, str):
+            transport.check_address(address)
+        else:
+            raise ConfigError(f"join must be the address of a member's transport, got {address!r:.80}")
+    others = [address for address in dict.fromkeys(addresses) if address not in own]
+    if not others:
+        raise ConfigError(
+            f"join={addresses[0]!r} is this server's own address: give the address of a member of the "
+            "cluster to join"
+        )
+    return others
 
 
 def prepare_join(raft: Raft, directory: str) -> None:
@@ -57,29 +95,24 @@ def _finish_join(marker: Path) -> None:
 def join_cluster(
     raft: Raft,
     directory: str,
-    address: str,
+    targets: JoinTargets,
     stopping: Signal,
     report: Callable[[str | None], None],
-    tls: Tls | None = None,
-    probe: bool = True,
 ) -> None:
-    """Join the cluster of the member at ``address``, and block until this server is a member or is stopped.
+    """Join the cluster through one of ``targets``, and block until this server is a member or is stopped.
 
-    If this server is already a member, only check that the member at ``address`` belongs to the same cluster.
+    If this server is already a member, only check that a target belongs to the same cluster.
     A server that was removed stays out.
 
     Args:
         stopping: A signal that is set when the server stops.
         report: A callback that receives the current problem as text, and None once the server has joined.
-        probe: Whether ``address`` may be a client port. A custom transport may itself respond to HTTP.
     """
     status = raft.status()
-    last_error = ""
-    target = _JoinTarget(address, tls, probe)
     marker = Path(directory, _MARKER)
     if _is_member(raft):
         _finish_join(marker)
-        _check_same_cluster(raft, target, stopping, report)
+        _check_same_cluster(raft, targets, stopping, report)
         return
     if not marker.exists():
         _log.warning(
@@ -88,35 +121,127 @@ def join_cluster(
             status.id,
         )
         return
-    report(f"joining the cluster through {address}; this server becomes a member once it has caught up")
-    while not _is_member(raft):
+    report(f"joining the cluster through {targets}; this server becomes a member once it has caught up")
+    problems: dict[str, str] = {}
+
+    def try_join(target: _JoinTarget) -> bool:
         try:
+            targets.check_usable(raft, target)
             _request_join(raft, target, status.id, status.address)
-            break
-        except (RaftError, OSError, HTTPException, ValueError) as error:
-            if str(error) != last_error:
-                last_error = str(error)
-                report(f"failed to join the cluster through {address}: {last_error}")
-                _log.warning(
-                    "%s failed to join the cluster through %s: %s; retrying", status.id, address, last_error
-                )
+        except (RaftError, OSError, ValueError) as error:
+            problem = f"failed to join the cluster through {target.label}: {error}"
+            if problem != problems.get(target.label):
+                problems[target.label] = problem
+                report("; ".join(problems.values()))
+                _log.warning("%s %s; retrying", status.id, problem)
+            return _is_member(raft)  # Only the response may have been lost.
+        return True
+
+    while not _is_member(raft) and not any(map(try_join, targets.each(stopping))):
         if stopping.wait(_RETRY_SECONDS) and not _is_member(raft):
             return
     _finish_join(marker)
     report(None)
 
 
+class JoinTargets:
+    """The servers that the ``join`` argument names. Each IP address of a host name is a separate server."""
+
+    def __init__(
+        self, runtime: Runtime, addresses: list[str], run_id: str, tls: Tls | None, is_network: bool
+    ) -> None:
+        """Create the targets without contacting them.
+
+        Args:
+            run_id: The ``run`` in this server's status, by which it recognizes itself at any address.
+            is_network: False for a custom transport, whose addresses are neither resolved nor probed.
+        """
+        self._runtime = runtime
+        self._addresses = addresses
+        self._run_id = run_id
+        self._has_tls = tls is not None
+        self._is_network = is_network
+        self._resolver = Resolver(runtime)
+        context = None if tls is None else partial(_tls_context, tls)
+        self._new_transport = partial(SocketTransport, runtime, None, context, _PROBE_TIMEOUT, self._resolver)
+        self._targets: dict[tuple[str, Endpoint | None], _JoinTarget] = {}
+
+    def __str__(self) -> str:
+        return ", ".join(self._addresses)
+
+    def each(self, stopping: Signal) -> Iterator[_JoinTarget]:
+        """Look the names up again, and yield each target once, unless the server stops."""
+        for address in self._addresses:
+            for target in self._targets_at(address):
+                if stopping.wait(0):
+                    return
+                yield target
+
+    def is_own(self, description: dict[str, Any]) -> bool:
+        """Return whether ``description`` is the status of this server."""
+        return description.get("run") == self._run_id
+
+    def check_usable(self, raft: Raft, target: _JoinTarget) -> None:
+        """Raise OSError or RaftError if a request to ``target`` would only keep this server from asking others."""
+        description = target.describe(raft)
+        if self.is_own(description):
+            advice = ". With TLS, list each member's own name" if self._has_tls else ""
+            raise OSError(f"the address leads to this server itself{advice}")
+        has_others = len(self._addresses) > 1 or len(self._targets) > 1
+        if has_others and "leader" in description and not description["leader"]:
+            raise OSError("it knows no leader")
+
+    def _targets_at(self, address: str) -> list[_JoinTarget]:
+        if not self._is_network:
+            return [self._target(address, address, None)]
+        endpoint = Endpoint(*split_address(address, "join"))
+        with suppress(TransportError):  # The request to the target reports the failure.
+            look_up(self._resolver, endpoint, self._runtime.now() + _LOOKUP_SECONDS)
+        ips = [str(Endpoint(ip, endpoint.port)) for ip in self._resolver.known(endpoint.host)]
+        if len(ips) < 2:
+            return [self._target(address, address, endpoint)]
+        # The member transport verifies a certificate against the host that it dials, so TLS needs the name.
+        return [
+            self._target(
+                f"{address} ({ip})", address if self._has_tls else ip, endpoint._replace(choice=choice)
+            )
+            for choice, ip in enumerate(ips)
+        ]
+
+    def _target(self, label: str, address: str, endpoint: Endpoint | None) -> _JoinTarget:
+        target = _JoinTarget(label, address, endpoint, self._new_transport)
+        return self._targets.setdefault((label, endpoint), target)
+
+
+def _tls_context(tls: Tls) -> SSLContext:
+    from ..transport.tls import build_context  # Imported here because only servers with TLS need it.
+
+    return build_context(tls.reloaded(), "connect")  # The certificates may have been rotated.
+
+
 class _JoinTarget:
-    """The address given as ``join=``, which may be a member port or a client port.
+    """One server to join through, at a member port or a client port.
 
     The transport reconnects indefinitely, so it must never connect to a client port: the remote server's log
     would fill with invalid HTTP requests. The address is therefore probed with HTTP first.
+
+    Attributes:
+        label: Names the server in messages.
+        address: The address for the member transport.
     """
 
-    def __init__(self, address: str, tls: Tls | None, probe: bool) -> None:
+    def __init__(
+        self,
+        label: str,
+        address: str,
+        endpoint: Endpoint | None,
+        new_transport: Callable[[], SocketTransport],
+    ) -> None:
+        self.label = label
         self.address = address
-        self._tls = tls
-        self._is_client_port: bool | None = None if probe else False
+        self._endpoint = endpoint
+        self._new_transport = new_transport
+        self._is_client_port: bool | None = False if endpoint is None else None
 
     def is_client_port(self) -> bool:
         """Return whether the address is a client port. The first successful probe is cached.
@@ -128,15 +253,22 @@ class _JoinTarget:
             self._is_client_port = self._speaks_http()
         return self._is_client_port
 
-    def connect(self, timeout: float) -> HTTPConnection:
-        """Return an unopened HTTP connection to the address, using this server's certificate if it has one."""
-        host, port = split_address(self.address, "join")
-        if self._tls is None:
-            return HTTPConnection(host, port, timeout=timeout)
-        from ..transport.tls import build_context  # Imported here because only servers with TLS need it.
+    def request(self, request: HttpRequest, seconds: float = _PROBE_TIMEOUT) -> HttpResponse:
+        """Send an HTTP request on a new connection, using this server's certificate if it has one."""
+        assert self._endpoint is not None
+        with closing(self._new_transport()) as transport:
+            return transport.request(self._endpoint, request, seconds)
 
-        context = build_context(self._tls.reloaded(), "connect")  # The certificates may have been rotated.
-        return HTTPSConnection(host, port, timeout=timeout, context=context)
+    def describe(self, raft: Raft) -> dict[str, Any]:
+        """Return the server's status, which lacks the usual fields if the server does not disclose it.
+
+        Raises:
+            OSError, RaftError: If the server does not respond.
+        """
+        if self.is_client_port():
+            return self.request(HttpRequest("GET", "/v1/status?alone")).details
+        description = unpack(raft.ask("", describe_request(), _PROBE_TIMEOUT, address=self.address).result())
+        return description if isinstance(description, dict) else {}
 
     def _speaks_http(self) -> bool:
         """Return whether the remote server responds to an HTTP request.
@@ -144,32 +276,32 @@ class _JoinTarget:
         Raises:
             OSError: If the connection is refused or times out.
         """
-        connection = self.connect(_PROBE_TIMEOUT)
         try:
-            connection.request("GET", "/v1/health")
-            connection.getresponse()  # Any status counts, because the server may reject the Host header.
-            return True
-        except ConnectionRefusedError as error:
-            raise OSError(f"the address is unreachable: {error.strerror}") from error
-        # The server closed the connection or uses another protocol.
-        except (ConnectionError, HTTPException, SSLError):
-            return False
-        finally:
-            connection.close()
+            # Any status counts, because the server may reject the Host header.
+            self.request(HttpRequest("GET", "/v1/health"))
+        except TransportError as error:
+            cause = error.__cause__
+            is_refused = isinstance(cause, ConnectionRefusedError)
+            if not is_refused and isinstance(cause, ConnectionError | FramingError | SSLError):
+                return False  # The server closed the connection or uses another protocol.
+            raise OSError(
+                f"the address is unreachable: {getattr(cause, 'strerror', None) or cause}"
+            ) from error
+        return True
 
 
 def _check_same_cluster(
-    raft: Raft, target: _JoinTarget, stopping: Signal, report: Callable[[str | None], None]
+    raft: Raft, targets: JoinTargets, stopping: Signal, report: Callable[[str | None], None]
 ) -> None:
-    """Warn if the data directory belongs to a different cluster than the member at ``target``.
+    """Warn if the data directory belongs to a different cluster than the members at ``targets``.
 
     Such a server keeps serving its old cluster, possibly alone, and nothing else would report the mismatch.
     """
-    address, mismatches = target.address, 0
+    mismatches = 0
     for _ in range(_MAX_CLUSTER_CHECKS):
         if stopping.wait(_RETRY_SECONDS):
             return
-        target_id = _fetch_member_id(raft, target)
+        target_id = _fetch_member_id(raft, targets, stopping)
         if target_id is None or raft.leader_id is None:
             continue
         if raft.status().configuration.find(target_id) is not None:
@@ -177,7 +309,7 @@ def _check_same_cluster(
         mismatches += 1
         if mismatches == _MISMATCHES_BEFORE_WARNING:
             text = (
-                f"is not joining {address}: according to its data directory, it is already a member of a "
+                f"is not joining {targets}: according to its data directory, it is already a member of a "
                 f"cluster that does not include {target_id!r}. If the directory belongs to another cluster "
                 "and is no longer needed, move it away and restart the server"
             )
@@ -186,28 +318,14 @@ def _check_same_cluster(
             return
 
 
-def _fetch_member_id(raft: Raft, target: _JoinTarget) -> str | None:
-    """Return the id of the member at ``target``, or None if it cannot be determined."""
-    try:
-        if target.is_client_port():
-            description = _fetch_http_status(target)
-        else:
-            description = unpack(raft.ask("", describe_request(), address=target.address).result())
-    except (RaftError, OSError):
-        return None
-    return str(description["id"]) if isinstance(description, dict) and "id" in description else None
-
-
-def _fetch_http_status(target: _JoinTarget) -> object:
-    """Return the member's status from its client port, or None if the request fails."""
-    connection = target.connect(_PROBE_TIMEOUT)
-    try:
-        connection.request("GET", "/v1/status?alone")
-        return json.loads(connection.getresponse().read())
-    except (OSError, HTTPException, ValueError):
-        return None
-    finally:
-        connection.close()
+def _fetch_member_id(raft: Raft, targets: JoinTargets, stopping: Signal) -> str | None:
+    """Return the id of the first other server that responds and is not empty, or None if there is none."""
+    for target in targets.each(stopping):
+        with suppress(RaftError, OSError):
+            description = target.describe(raft)
+            if "id" in description and description.get("last_index") != 0 and not targets.is_own(description):
+                return str(description["id"])
+    return None
 
 
 def _is_member(raft: Raft) -> bool:
@@ -230,19 +348,15 @@ def _request_join(raft: Raft, target: _JoinTarget, id: str, address: str) -> Non
 def _request_join_over_http(target: _JoinTarget, id: str, address: str) -> None:
     """Send the join request to a client port."""
     _check_id_is_preserved(target, id)
-    connection = target.connect(_JOIN_TIMEOUT)
-    try:
-        connection.request("POST", f"/v1/members/{quote(id, safe='')}/join", address.encode())
-        response = connection.getresponse()
-        if response.status in (401, 403):
-            raise OSError(_NEEDS_ADMIN)
-        if response.status != 204:
-            raise OSError(
-                f"its client port responded with status {response.status}: "
-                f"{response.read(2000).decode(errors='replace').strip()}"
-            )
-    finally:
-        connection.close()
+    request = HttpRequest("POST", f"/v1/members/{quote(id, safe='')}/join", address.encode())
+    response = target.request(request, _JOIN_TIMEOUT)
+    if response.status in (401, 403):
+        raise OSError(_NEEDS_ADMIN)
+    if response.status != 204:
+        raise OSError(
+            f"its client port responded with status {response.status}: "
+            f"{response.body[:2000].decode(errors='replace').strip()}"
+        )
 
 
 def _check_id_is_preserved(target: _JoinTarget, id: str) -> None:
@@ -251,25 +365,17 @@ def _check_id_is_preserved(target: _JoinTarget, id: str) -> None:
     A proxy that normalizes ``rack/../n2`` would otherwise make the leader add or replace the member ``n2``.
 
     Raises:
-        OSError: If a proxy rewrites the path, or the member is unreachable.
+        OSError: If a proxy rewrites the path.
+        TransportError: If the member is unreachable.
     """
     if quote(id, safe="") == id and not id.endswith("."):
         return
     prefix = "/v1/path-check/"
-    connection = target.connect(_PROBE_TIMEOUT)
-    try:
-        connection.request("GET", prefix + quote(id, safe=""))
-        response = connection.getresponse()
-        body = response.read(2000)
-    finally:
-        connection.close()
+    response = target.request(HttpRequest("GET", prefix + quote(id, safe="")))
     if response.status in (401, 403):
         raise OSError(_NEEDS_ADMIN)
-    try:  # Every version quotes an unknown path in its 404, shortened to 200 characters.
-        is_preserved = json.loads(body)["error"].endswith(f"{prefix + id!r:.200}")
-    except (ValueError, LookupError, TypeError, AttributeError):
-        is_preserved = False
-    if not is_preserved:
+    # Every version quotes an unknown path in its 404, shortened to 200 characters.
+    if not str(response.details.get("error")).endswith(f"{prefix + id!r:.200}"):
         raise OSError(
             f"a proxy would change the id {id!r} in the request's path, or did not forward a test request "
             f"(status {response.status}); join through a member's own address instead"

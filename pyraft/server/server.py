@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
 from .. import __version__
-from .._addresses import check_dialable, is_wildcard_host, split_address, unix_path
+from .._addresses import is_wildcard_host, split_address, unix_path
 from .._advice import SECOND_WORKER_HINT, TLS_WITH_TRANSPORT
 from .._open import open_components
 from ..client import Client
 from ..client.context import ClientRuntime
 from ..client.http.asgi import AsgiTransport
-from ..client.http.endpoints import needs_tls, strip_url
 from ..config import Config
 from ..configuration import Configuration, Suffrage
 from ..core.rules.election import majority
@@ -41,7 +40,7 @@ from .gateway.health import is_loopback
 from .http.app import App
 from .http.auth import AccessList, Authorizer, checked_hosts
 from .http.fork_safety import register_listener
-from .join import join_cluster, prepare_join
+from .join import JoinTargets, join_cluster, parse_join, prepare_join
 from .reload import CredentialReloader
 from .state_kind import check_state_kind
 from .trust import MemberPortFilter, exposure, shares_ca
@@ -97,7 +96,7 @@ class Server:
         address: str | None = None,
         clients: str = "127.0.0.1:7100",
         bootstrap: Mapping[str, str] | None = None,
-        join: str | None = None,
+        join: str | Iterable[str] | None = None,
         fsm: FSM | None = None,
         store: bool = False,
         tls: Tls | None = None,
@@ -122,9 +121,10 @@ class Server:
                 loopback requires ``tls``, ``rights`` or ``insecure``. With ``tls`` but no ``rights``, clients
                 must present a certificate. "unix:PATH" is a Unix socket that only this user can open. It never
                 uses TLS, and is not advertised to the clients of other members.
-            join: The "host:port" of any member of an existing cluster that this server should join. Either
-                the member port or the client port works, and the latter may be a URL. With ``transport``, it
-                must be the address of that member's transport.
+            join: One or more members of an existing cluster that this server should join, as
+                "host:port,host:port" or a list. The server tries each IP address of a name, and skips its own
+                address. Either the member port or the client port works, and the latter may be a URL. With
+                ``transport``, pass the address of a member's transport, or a list of such addresses.
             fsm: A custom state machine. Defaults to a new ``Store``.
             store: Whether to serve keys, locks and queues beside a custom ``fsm``. The leader enables them once
                 every member has this option. From then on, a member without it stops with an error.
@@ -156,20 +156,10 @@ class Server:
         if standby and (bootstrap is not None or join is not None):
             raise ConfigError("standby cannot be combined with bootstrap or join")
         if transport is not None:
-            _check_custom_transport(transport, tls, join)
+            _check_custom_transport(transport, tls)
         if address is None:
             address = "127.0.0.1:7000" if transport is None else transport.local_address
-        if join is not None and transport is None:
-            if needs_tls([join], None if tls is None else "the server's certificate") and tls is None:
-                raise ConfigError("join starts with https://, but this server has no TLS certificate")
-            join = strip_url(join, "join")
-            split_address(join, "join")
-            check_dialable(join)
-        if join is not None and join in (clients, address, advertise):
-            raise ConfigError(
-                f"join={join!r} is this server's own address: give the address of a member of the "
-                "cluster to join"
-            )
+        self._join = [] if join is None else parse_join(join, (clients, address, advertise), transport, tls)
         inner = Store() if fsm is None else fsm
         if store and isinstance(inner, Sessions) and inner.store is None:
             raise ConfigError("fsm is already wrapped in Sessions, so pass store=True to Sessions instead")
@@ -178,7 +168,6 @@ class Server:
         # Only the application's code can change how the log replays, and a state on disk is not replayed.
         self._snapshots_at_stop = type(sessions.fsm) is not Store and disk_state(sessions) is None
         self._has_abandoned_snapshot = False
-        self._join = join
         self._has_default_transport = transport is None
         self._bootstrap = bootstrap
         self._exposure: str | None = None
@@ -237,7 +226,7 @@ class Server:
     def start(self) -> None:
         """Start the Raft server and serve clients in the background, without waiting for a leader."""
         self._review_trust(self._tls)  # Before the member port accepts its first request.
-        if self._join is not None:
+        if self._join:
             prepare_join(self.raft, self._directory)
         self.raft.start()
         id = self.raft.status().id
@@ -249,7 +238,7 @@ class Server:
         self._reloader.start(f"pyraft-{id}-renewal")
         self._verification.start(self.raft, self.fsm)
         self._task = self._runtime.spawn(f"pyraft-{id}-http", self._serve)
-        if self._join is not None:
+        if self._join:
             self._joining = self._runtime.spawn_for_program(f"pyraft-{id}-join", self._join_cluster)
 
     def _serve_owner(self, path: str) -> None:
@@ -479,22 +468,19 @@ class Server:
             return [(member.id, member.address) for member in members]
         if isinstance(self._bootstrap, Configuration):
             return [(member.id, member.address) for member in self._bootstrap.servers]
-        return [("", self._join)] if self._join else [*(self._bootstrap or {}).items()]
+        return [("", address) for address in self._join] or [*(self._bootstrap or {}).items()]
 
     def _serve(self) -> None:
         assert self._http is not None
         self._http.run([self._socket])
 
     def _join_cluster(self) -> None:
-        assert self._join is not None
         join_cluster(
             self.raft,
             self._directory,
-            self._join,
+            JoinTargets(self._runtime, self._join, self._run_id, self._tls, self._has_default_transport),
             self._stopping,
             self._set_join_problem,
-            self._tls,
-            self._has_default_transport,
         )
 
     def _set_join_problem(self, text: str | None) -> None:
@@ -512,7 +498,7 @@ def _member_transport(address: str, advertise: str | None, tls: Tls | None) -> D
     return DualTransport(address, advertise, tls)
 
 
-def _check_custom_transport(transport: object, tls: Tls | None, join: str | None) -> None:
+def _check_custom_transport(transport: object, tls: Tls | None) -> None:
     if not isinstance(transport, Transport) or not transport.carries_questions:
         raise ConfigError(
             "transport must be an instance of pyraft.Transport that supports Raft.ask (carries_questions), which "
@@ -520,10 +506,6 @@ def _check_custom_transport(transport: object, tls: Tls | None, join: str | None
         )
     if tls is not None:
         raise ConfigError(TLS_WITH_TRANSPORT)
-    if join is not None:
-        if not join or not isinstance(join, str):
-            raise ConfigError(f"join must be the address of a member's transport, got {join!r:.80}")
-        transport.check_address(join)
 
 
 def _check_extra() -> None:

@@ -137,7 +137,11 @@ def test_commented_join_setting_is_valid():
     _, *arguments = expand_exec_start(settings)
 
     options = make_parser().parse_args(arguments)
-    assert (options.members, options.join, options.advertise) == (None, "10.0.0.1:7000", "10.0.0.4:7000")
+    assert (options.members, options.join, options.advertise) == (
+        None,
+        "10.0.0.1:7000,10.0.0.2:7000",
+        "10.0.0.4:7000",
+    )
 
 
 # Docker
