@@ -16,6 +16,7 @@ from calendar import timegm
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -30,7 +31,7 @@ Stamp = tuple[int, int, int, int] | None
 
 _RELOAD_INTERVAL = 60.0  # Seconds between file checks while no new connections are made.
 _MIN_RELOAD_INTERVAL = 1.0  # Minimum seconds between file checks triggered by new connections.
-_EXPIRY_CHECK_INTERVAL = 60 * 60.0
+_EXPIRY_CHECK_INTERVAL = 5.0
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not name.
 _HOUR = 60 * 60
 _DAY = 24 * _HOUR
@@ -350,6 +351,12 @@ class Certificates:
             try:
                 new = self.tls.reloaded()
                 build_context(new, "client port")  # This context uses every file.
+                now = self._runtime.wall_time_ns() // 1_000_000_000
+                is_old_valid = all(
+                    old.not_before <= now < old.not_after for old in _periods(self.tls.certificate)
+                )
+                if is_old_valid and (problem := _not_yet_valid(new, now)):
+                    raise ConfigError(problem)
                 self._rejection = "" if self._for_client else _handshake_problem(new)
             except (ConfigError, OSError) as error:  # An update of several files may be only partly done.
                 self._stamp = ()  # Force a retry: the error may be transient, such as too many open files.
@@ -366,6 +373,8 @@ class Certificates:
         if self._rejection:
             yield self._rejection
         now = self._runtime.wall_time_ns() // 1_000_000_000
+        if problem := _not_yet_valid(self.tls, now):
+            yield problem
         names = ("the certificate", "the CA certificate")
         files = self.tls.files
         for name, path, pem, pick in (
@@ -386,6 +395,8 @@ class Certificates:
             countdown = (
                 f"in {remaining // _DAY} days" if remaining >= 2 * _DAY else f"in {remaining // _HOUR} hours"
             )
+            if remaining < _HOUR:
+                countdown = "within an hour"
             when = (
                 f"expires on {period.expiry_date}, {countdown}"
                 if remaining > 0
@@ -398,6 +409,23 @@ class Certificates:
             )
             effect = "peers reject this server" if name in names else "its clients are rejected"
             yield f"{name}{where} {when}; after expiry, {effect}. {advice}"
+
+
+def _not_yet_valid(tls: Tls, now: int) -> str:
+    """Return a message if the certificate's chain or every CA becomes valid after ``now``, or an empty string."""
+    for name, path, pem, pick in (
+        ("the certificate", tls.files and tls.files[0], tls.certificate, max),
+        ("the CA certificate", tls.files and tls.files[2], tls.ca, min),
+        ("the client CA certificate", tls.client_ca_file, tls.client_ca or b"", min),
+    ):
+        start = pick([period.not_before for period in _periods(pem)] or [now])
+        if start > now:
+            where = f" in {path}" if path else ""
+            return (
+                f"{name}{where} is not valid until {datetime.fromtimestamp(start, UTC):%Y-%m-%d %H:%M:%S} UTC. "
+                "Wait until then, or check the clocks of this machine and of the issuer"
+            )
+    return ""
 
 
 def _periods(pem: bytes) -> Iterator[Validity]:

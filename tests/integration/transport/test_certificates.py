@@ -193,3 +193,29 @@ def test_each_renewed_certificate_is_checked_for_client_auth(tmp_path):
         runtime.ahead += 10
         assert certificates.current().certificate == certificate.read_bytes()
         assert len(certificates.problems()) == problems
+
+
+def test_expiry_is_reported_within_seconds(tmp_path):
+    runtime = FastForwardRuntime()
+    certificates = Certificates(runtime, in_folder(tmp_path, "a"))
+    runtime.ahead = 2 * DAY - 30
+    assert "within an hour" in certificates.problems()[0]
+    runtime.ahead += 35
+    assert "expired" in certificates.problems()[0]
+
+
+def test_a_certificate_is_reported_and_not_loaded_until_it_is_valid(tmp_path):
+    ca, runtime = Authority(tmp_path, "members"), FastForwardRuntime()
+    old = ca.tls("n1")
+    certificates, issued = Certificates(runtime, old), int(time.time())
+    eventually(lambda: time.time() > issued + 1.1)
+    new = ca.tls("n1")
+
+    runtime.ahead, runtime.wall_time_ns = 10, lambda: issued * 10**9
+    assert certificates.current() is old
+    assert "not valid until" in certificates.problems()[0]
+    assert "not valid until" in Certificates(runtime, new).problems()[0]
+
+    runtime.ahead, runtime.wall_time_ns = 20, time.time_ns
+    assert certificates.current() == new
+    assert certificates.problems() == ()
