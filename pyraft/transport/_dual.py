@@ -32,7 +32,7 @@ from ..messages import (
     Response,
 )
 from ._grpc.server import CallerFilter
-from ._tcp.client import FOREVER, ConnectionPool, _PooledConnection
+from ._tcp.client import FOREVER, ConnectionPool
 from ._tcp.connection import RECEIVE_BYTES, TcpConnection, TlsConnection, closed_after_fork, listen
 from ._tcp.server import InboundConnection
 from .base import AppendPipeline, RpcHandler
@@ -74,6 +74,7 @@ class DualTransport(TcpTransport):
             self._stop_accepting()
             raise
         self._certificates = self._grpc._certificates  # Both protocols switch to new files together.
+        self._resolver = self._grpc._resolver
 
     @property
     def caller_filter(self) -> CallerFilter | None:
@@ -277,12 +278,6 @@ class _NegotiatingPool(ConnectionPool):
             self.close_idle()
             raise _TcpDeclinedError(f"it declined the TCP protocol: {error}") from error
         self._use_grpc(False)
-
-    def release(self, pooled: _PooledConnection, reusable: bool) -> None:
-        super().release(pooled, reusable)
-        if not reusable:
-            # If the peer's host has failed, the idle connections are dead too, and each would fail a request.
-            self.close_idle()
 
     def _use_grpc(self, uses_grpc: bool) -> None:
         if uses_grpc != self.uses_grpc:

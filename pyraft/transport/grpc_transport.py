@@ -19,7 +19,6 @@ and all workers are daemon threads.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -42,7 +41,8 @@ from ..messages import (
     Response,
 )
 from ..runtime.executor import RetryingExecutor
-from ._grpc.client import GrpcPipeline, GrpcUpload, PeerChannels
+from ._grpc.channels import Channel, Lane, PeerChannels
+from ._grpc.client import GrpcPipeline, GrpcUpload
 from ._grpc.codec import (
     HEARTBEATS,
     INSTALL_SNAPSHOT,
@@ -66,18 +66,17 @@ from ._grpc.server import (
     check_caller,
     drain,
 )
+from ._health import MAX_PROBE_SECONDS
 from ._snapshot_stream import SnapshotSender
 from .admin import AdminService
 from .base import AppendPipeline, IncomingRpc, RpcHandler
-from .network import NetworkTransport, StreamLimiter, check_advertised, grpc_bind, grpc_target
+from .network import NetworkTransport, StreamLimiter, check_advertised, grpc_authority, grpc_bind, grpc_target
 from .tls import Certificates, Tls
 
 # gRPC imports this module for its first channel, which a background thread opens. The import creates loggers,
 # which would break an application that iterates over the table of loggers at that moment.
 with suppress(ImportError):  # The module is private, so a later version may not have it.
     import grpc._channel
-
-_log = logging.getLogger(__name__)
 
 _MAX_INBOUND_STREAMS = 64
 """The maximum number of inbound pipelines. Each occupies two workers; the rest handle votes and heartbeats."""
@@ -88,18 +87,9 @@ _MAX_INBOUND_HEARTBEATS = 16
 _MAX_WORKERS = 256
 _THREADS_PER_STREAM = 3
 """The threads that a stream needs: its reader, gRPC's sender, and the channel's polling thread."""
-_RECONNECT_AFTER_TIMEOUTS = 3
-_RECONNECT_AFTER_SECONDS = 1.5
-"""The minimum duration of ``_RECONNECT_AFTER_TIMEOUTS`` consecutive timeouts that causes a reconnect."""
-_NEVER_CONNECTED = (
-    "failed to connect to all addresses",
-    "connections to all backends failing",
-    "DNS resolution",
-    "errors resolving",
-)
+_NEVER_CONNECTED = ("failed to connect to all addresses", "connections to all backends failing")
 """Prefixes of the gRPC errors that mean a request was never sent. After any other error, it may have arrived."""
 _TOO_MANY_CALLS = "Concurrent RPC limit exceeded"
-_PING_SECONDS = 10.0
 
 
 class GrpcTransport(NetworkTransport[PeerChannels]):
@@ -128,7 +118,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
                 1 MiB, because a Go leader limits a message by entry count and not by size.
             keepalive: Seconds between pings on idle connections, or None to disable them. Go servers close
                 connections that ping more often than every five minutes. Pings are not needed to detect a
-                dead peer, because repeated RPC timeouts cause a reconnect.
+                dead connection, because an idle one is probed before it is used.
 
         Raises:
             TransportError: The address cannot be bound.
@@ -198,34 +188,36 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         method = METHODS[type(request)]
-        is_app_rpc = isinstance(request, AskRequest)
-        bulk = is_app_rpc or (isinstance(request, AppendEntriesRequest) and bool(request.entries))
+        data = method.encode_request(request)
+        is_heartbeat = isinstance(request, AppendEntriesRequest) and request.is_heartbeat
         connections = self._connect(peer)
         label = f"{method.name} to {peer.id} at {peer.address}"
-        deadline = self._runtime.now() + timeout
+        channel = self._acquire(label, connections, _lane(request), timeout, is_heartbeat)
+        sent_at = self._runtime.now()
         try:
-            # A size probe must not queue behind entries, nor block the heartbeats if it is lost.
-            is_probe = bulk and isinstance(request, AppendEntriesRequest) and not request.term
-            send = connections.unary_apart(method) if is_probe else connections.unary(method, bulk)
-            data = send(method.encode_request(request), timeout=timeout)
+            data = channel.unary(method.path)(data, timeout=timeout)
         except grpc.RpcError as error:
             code = error.code()
+            channel.record(code)
             if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                if not is_app_rpc:  # An application handler may legitimately be slow.
-                    self._record_timeout(connections)
+                if is_heartbeat:  # The next one does not wait for a probe.
+                    with suppress(RuntimeError):  # The transport is closed, or no thread can be started.
+                        self._workers.submit(connections.check, channel)
                 raise TransportError(f"{label}: no response within {timeout:g} s") from error
-            if code is not grpc.StatusCode.UNAVAILABLE:
-                connections.timeouts = 0
             if code is grpc.StatusCode.UNIMPLEMENTED and method.is_extension:
-                remaining = deadline - self._runtime.now()
-                if not self._is_raft_server(connections, request, remaining):
+                remaining = sent_at + timeout - self._runtime.now()
+                if not self._is_raft_server(channel, request, remaining):
                     raise TransportError(
                         f"{label}: no Raft server at this address; another process may be using the port"
                     ) from error
             raise self._convert_error(label, error) from error
         except ValueError as error:  # gRPC raises ValueError on a closed channel.
             raise TransportError(f"{label}: {self._close_reason()}") from error
-        connections.timeouts = 0
+        finally:
+            connections.release(channel)
+        channel.health.record_response()
+        if is_heartbeat:
+            connections.round_trip_s = self._runtime.now() - sent_at
         try:
             return method.decode_response(data)
         except TransportError as error:
@@ -261,13 +253,14 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         on_error: Callable[[RaftError], None],
     ) -> AppendPipeline:
         connections = self._connect(peer)
-        self._check_for_threads(f"pipeline to {peer.id} at {peer.address}")
+        label = f"pipeline to {peer.id} at {peer.address}"
+        self._check_for_threads(label)
+        lane = Lane.CONTROL if method is HEARTBEATS else Lane.BULK
+        channel = self._acquire(label, connections, lane, MAX_PROBE_SECONDS, method is HEARTBEATS)
         try:
-            return GrpcPipeline(self, connections, method, peer, on_reply, on_error)
+            return GrpcPipeline(self, connections, channel, method, peer, on_reply, on_error)
         except ValueError as error:
-            raise TransportError(
-                f"pipeline to {peer.id} at {peer.address}: {self._close_reason()}"
-            ) from error
+            raise TransportError(f"{label}: {self._close_reason()}") from error
 
     def install_snapshot(
         self,
@@ -282,19 +275,15 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         first = encode_install_snapshot(request)
         connections = self._connect(peer)
         self._check_for_threads(label)
-        ping_due = self._runtime.now() + _PING_SECONDS
 
-        def ping_and_check_canceled() -> bool:
-            nonlocal ping_due
-            now = self._runtime.now()
-            if now >= ping_due:
-                ping_due = now + _PING_SECONDS
-                connections.ping()
+        def check_connection_and_canceled() -> bool:
+            upload.check_connection()
             return is_over()
 
-        sender = SnapshotSender(self._runtime, label, request, source, timeout, ping_and_check_canceled)
+        sender = SnapshotSender(self._runtime, label, request, source, timeout, check_connection_and_canceled)
+        channel = self._acquire(label, connections, Lane.BULK, min(timeout, MAX_PROBE_SECONDS))
         try:
-            upload = GrpcUpload(self, connections, first, sender)
+            upload = GrpcUpload(self, connections, channel, first, sender)
         except ValueError as error:
             raise TransportError(f"{label}: {self._close_reason()}") from error
         return upload.run()
@@ -309,7 +298,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
     # ── Client side ──
 
     def _new_connections(self, address: str) -> PeerChannels:
-        peer = PeerChannels(address, self._new_channel)
+        peer = PeerChannels(self._runtime, self._resolver, address, self._new_channel)
         peer.tls = None if self._certificates is None else self._certificates.tls
         return peer
 
@@ -322,16 +311,26 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
                     connections.renew()
         return connections
 
+    def _acquire(
+        self, label: str, connections: PeerChannels, lane: Lane, timeout: float, is_heartbeat: bool = False
+    ) -> Channel:
+        try:
+            return connections.acquire(lane, timeout, is_heartbeat)
+        except OSError as error:
+            raise self._not_connected(label, error, timeout) from error
+
     def problems(self) -> Sequence[str]:
         return () if self._certificates is None else self._certificates.problems()
 
-    def _new_channel(self, address: str) -> grpc.Channel:
-        target = grpc_target(address)
+    def _new_channel(self, address: str, ips: Sequence[str]) -> grpc.Channel:
+        target = grpc_target(address, ips)
+        # TLS verifies the peer's certificate against the authority.
+        options = [*self._channel_options, ("grpc.default_authority", grpc_authority(address))]
         if self._certificates is None:
-            return grpc.insecure_channel(target, options=self._channel_options)
+            return grpc.insecure_channel(target, options=options)
         tls = self._certificates.current()
         credentials = grpc.ssl_channel_credentials(tls.ca, tls.private_key, tls.certificate)
-        return grpc.secure_channel(target, credentials, options=self._channel_options)
+        return grpc.secure_channel(target, credentials, options=options)
 
     def _check_for_threads(self, label: str) -> None:
         """Check that the threads needed for a stream can be started.
@@ -355,46 +354,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             for task in tasks:  # gRPC needs their slots, and they must not outlive a shutdown.
                 task.join()
 
-    def _record_timeout(self, connections: PeerChannels) -> None:
-        """Record an RPC timeout, and reconnect if the peer has been silent for too long.
-
-        A host that disappears without closing its connections causes timeouts until the operating system
-        drops them, which takes ``DEAD_SECONDS``, or 15 minutes where that limit cannot be set. A slow link
-        that is saturated by a snapshot causes timeouts too. Closing the snapshot's connection would restart
-        the transfer endlessly, so only the control connection is replaced during an upload. The upload
-        detects stalls itself.
-        """
-        now = self._runtime.now()
-        if connections.timeouts == 0:
-            connections.silent_since = now
-        connections.timeouts += 1
-        if (
-            connections.timeouts < _RECONNECT_AFTER_TIMEOUTS
-            or now - connections.silent_since < _RECONNECT_AFTER_SECONDS
-        ):
-            return
-        with self._lock:
-            timeouts, connections.timeouts = connections.timeouts, 0
-            if (
-                self._peers.get(connections.address) is not connections
-                or timeouts < _RECONNECT_AFTER_TIMEOUTS
-            ):
-                return  # Another thread has already reconnected.
-            is_uploading = connections.is_uploading
-            if not is_uploading:
-                del self._peers[connections.address]
-        _log.warning(
-            "reconnecting after repeated timeouts peer_address=%s timeouts=%d silent_s=%.1f",
-            connections.address,
-            timeouts,
-            now - connections.silent_since,
-        )
-        if is_uploading:
-            connections.renew_control()
-        else:
-            connections.close()
-
-    def _is_raft_server(self, connections: PeerChannels, request: Request, timeout: float) -> bool:
+    def _is_raft_server(self, channel: Channel, request: Request, timeout: float) -> bool:
         """Return whether a Raft server is listening at an address that returned UNIMPLEMENTED.
 
         An unrelated gRPC service may have taken over the port of a dead peer. The probe is a vote request for
@@ -403,7 +363,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         method = METHODS[RequestVoteRequest]
         vote = method.encode_request(RequestVoteRequest(request.header, 0, 0, 0))
         try:
-            connections.unary(method, False)(vote, timeout=max(timeout, 0.0))
+            channel.unary(method.path)(vote, timeout=max(timeout, 0.0))
         except grpc.RpcError as error:
             # UNKNOWN is an error from the RequestVote handler, which only a Raft server has.
             return error.code() is grpc.StatusCode.UNKNOWN
@@ -585,3 +545,10 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         if not isinstance(response, RaftError) and not accepts_early_response(context):
             drain(receiver)
         return response
+
+
+def _lane(request: Request) -> Lane:
+    if isinstance(request, AppendEntriesRequest) and request.entries:
+        # A size probe, which has no term, must not queue behind entries, nor block the heartbeats if it is lost.
+        return Lane.BULK if request.term else Lane.APART
+    return Lane.BULK if isinstance(request, AskRequest) else Lane.CONTROL

@@ -6,20 +6,20 @@ the number of inbound streams. The functions validate and convert addresses.
 
 from __future__ import annotations
 
-import ipaddress  # noqa: F401  (otherwise an address check imports it on a background thread)
 import logging
 import socket
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
 from .._addresses import check_dialable, is_wildcard_host, split_address
 from ..configuration import Server
-from ..errors import ConfigError, RaftError, TransportError
+from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse
 from ..runtime.executor import DaemonExecutor
 from ..runtime.process import check_sockets_not_patched, check_threads_not_patched, check_unix
+from ..runtime.resolver import Resolver
 from ..runtime.threads import Runtime, ThreadRuntime
 from ._tcp.exit_probe import ExitProbe
 from .base import IncomingRpc, RpcHandler, SnapshotSource, Transport
@@ -69,6 +69,7 @@ class NetworkTransport(Transport, Generic[C]):
         self._runtime: Runtime = ThreadRuntime()
         self._lock = self._runtime.lock()
         self._workers = DaemonExecutor(self._runtime, name, max_workers)
+        self._resolver = Resolver(self._runtime)
         self._address = ""
         self._closed = False
         self._handler: RpcHandler | None = None
@@ -113,6 +114,7 @@ class NetworkTransport(Transport, Generic[C]):
                 return
             self._closed = True
             peers, self._peers = list(self._peers.values()), {}
+        self._resolver.close()
         for probe in list(self._probes.values()):
             probe.close()
         for connections in peers:
@@ -172,6 +174,12 @@ class NetworkTransport(Transport, Generic[C]):
             return f"the transport at {self._address} is closed"
         return otherwise or "the connections to the peer were closed"
 
+    def _not_connected(self, label: str, error: OSError, timeout: float) -> NotDeliveredError:
+        """Return the error for a request that was not sent, because connecting failed with ``error``."""
+        timed_out = isinstance(error, TimeoutError)
+        reason = f"no response within {timeout:g} s" if timed_out else f"the peer is unreachable ({error})"
+        return NotDeliveredError(f"{label}: {self._close_reason(reason)}")
+
     def _deliver(self, name: str, rpc: IncomingRpc) -> None:
         """Pass ``rpc`` to the handler. If the handler raises, respond with the error."""
         try:
@@ -194,7 +202,7 @@ class NetworkTransport(Transport, Generic[C]):
         if watched is None:
             return
         address, on_gone = watched
-        probe = ExitProbe(self._runtime, self._workers.submit, address)
+        probe = ExitProbe(self._runtime, self._resolver, self._workers.submit, address)
 
         def run() -> None:
             with self._lock:
@@ -254,16 +262,23 @@ _GRPC_SCHEMES = ("unix", "unix-abstract", "vsock", "external")
 """Host names that gRPC interprets as a URI scheme in a listen address."""
 
 
-def grpc_target(address: str) -> str:
-    """Return ``address`` as a gRPC channel target.
+def grpc_target(address: str, ips: Sequence[str]) -> str:
+    """Return the gRPC channel target for the port of ``address`` on any of ``ips``."""
+    _, port = split_address(address, "address")
+    if not any(":" in ip for ip in ips):
+        return "ipv4:" + ",".join(f"{ip}:{port}" for ip in ips)
+    # A target has only one family. gRPC reaches an IPv4-mapped address even on a host without IPv6.
+    mapped = [ip.replace("%", "%25") if ":" in ip else f"::ffff:{ip}" for ip in ips]
+    return "ipv6:" + ",".join(f"[{ip}]:{port}" for ip in mapped)
 
-    The explicit scheme keeps gRPC from interpreting a host named ``unix`` or ``dns`` as a scheme.
-    """
+
+def grpc_authority(address: str) -> str:
+    """Return ``address`` as the authority of a gRPC channel."""
     host, colon, port = address.rpartition(":")
     if not host.isascii():
         with suppress(UnicodeError):  # Certificates and DNS also use the IDNA form.
             host = host.encode("idna").decode()
-    return f"dns:///{host}{colon}{port}"
+    return f"{host}{colon}{port}"
 
 
 def grpc_bind(bind: str, host: str, port: int) -> str:

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 from .._addresses import split_address
 from ..configuration import Server
-from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
+from ..errors import ConfigError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (
     AppendEntriesResponse,
     AskRequest,
@@ -121,14 +121,17 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         data = encode_request(request)
         deadline = self._runtime.now() + timeout
         pool = self._connect(peer)
-        is_urgent = isinstance(request, RequestVoteRequest) or getattr(request, "is_heartbeat", False)
+        is_heartbeat = getattr(request, "is_heartbeat", False)
+        is_urgent = is_heartbeat or isinstance(request, RequestVoteRequest)
         if call.is_extension and pool.is_unsupported(call):
             raise UnsupportedProtocolError(
                 f"{label}: the peer does not support this RPC, according to earlier attempts"
             )
         try:
             try:
-                response = self._exchange(pool, call, data, deadline, is_urgent=is_urgent)
+                response = self._exchange(
+                    pool, call, data, deadline, is_urgent=is_urgent, is_heartbeat=is_heartbeat
+                )
             except PeerClosedError:
                 if not call.may_be_unsupported:
                     raise
@@ -139,13 +142,7 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
                     raise self._lost_request_error(pool, call, request, deadline) from None
                 response = self._exchange(pool, call, data, deadline, fresh=True)
         except NotConnectedError as error:
-            timed_out = isinstance(error.cause, TimeoutError)
-            reason = (
-                f"no response within {timeout:g} s"
-                if timed_out
-                else f"the peer is unreachable ({error.cause})"
-            )
-            raise NotDeliveredError(f"{label}: {self._close_reason(reason)}") from error.cause
+            raise self._not_connected(label, error.cause, timeout) from error.cause
         except TimeoutError as error:
             raise TransportError(f"{label}: no response within {timeout:g} s") from error
         except PeerClosedError as error:
@@ -214,6 +211,7 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         deadline: float,
         fresh: bool = False,
         is_urgent: bool = False,
+        is_heartbeat: bool = False,
     ) -> Any:
         """Send ``data`` and return the decoded response, or the message of the peer's error.
 
@@ -229,16 +227,20 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         """
         started_at = self._runtime.now()
         try:
-            pooled = pool.acquire(deadline, fresh, is_urgent)
+            pooled = pool.acquire(deadline, fresh, is_urgent, is_heartbeat)
         except OSError as error:
             raise NotConnectedError(error) from error
-        reusable = False
+        reusable, sent_at = False, self._runtime.now()
         try:
-            response = pooled.exchange(call, data, deadline + self._runtime.now() - started_at)
+            response = pooled.exchange(call, data, deadline + sent_at - started_at)
             reusable = not pooled.reader.has_more
+            if is_heartbeat:
+                pool.round_trip_s = self._runtime.now() - sent_at
             return response
         finally:
             pool.release(pooled, reusable)
+            if is_heartbeat and not reusable:
+                pool.close_unproven()
 
     def allows_second_pipeline(self, peer: Server) -> bool:
         return True

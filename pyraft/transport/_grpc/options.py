@@ -16,7 +16,7 @@ from ..tls import Certificates, Tls, contexts
 _CONNECT_SECONDS = 1.5
 """The timeout of a connection attempt, which takes three round trips with TLS.
 
-It must not exceed ``_RECONNECT_AFTER_SECONDS`` in ``grpc_transport``.
+It must not exceed ``PROOF_SECONDS`` in ``_health``.
 """
 _RARE_PINGS_MS = 2 * 60 * 60 * 1000
 
@@ -79,7 +79,6 @@ def channel_options(max_message_bytes: int, keepalive: float | None) -> _Options
         ("grpc.max_reconnect_backoff_ms", 500),
         # Otherwise gRPC keeps reconnecting to a removed peer forever.
         ("grpc.client_idle_timeout_ms", int(IDLE_SECONDS * 1000)),
-        ("grpc.dns_min_time_between_resolutions_ms", 500),  # A restarted peer may have a new IP address.
     ]
     if keepalive is None:
         # These options make gRPC set TCP_USER_TIMEOUT to DEAD_SECONDS, so that Linux drops a connection whose

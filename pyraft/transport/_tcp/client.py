@@ -1,27 +1,27 @@
-"""The client side of the TCP transport: connection pools, pipelines, snapshot uploads and DNS lookups."""
+"""The client side of the TCP transport: connection pools, pipelines and snapshot uploads."""
 
 from __future__ import annotations
 
 import logging
-import socket
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import CancelledError, Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Protocol
 
-from ..._addresses import split_address
 from ...configuration import Server
-from ...errors import ConfigError, RaftError, TransportError
+from ...errors import RaftError, TransportError
 from ...messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotResponse
-from ...runtime.threads import Runtime
+from ...runtime.resolver import Resolver
+from ...runtime.threads import Runtime, Signal
+from .._health import Health, probe_timeout
 from .._snapshot_stream import CHUNKS_AHEAD, DEAD_SECONDS, SnapshotSender
 from ..base import AppendPipeline, PossibleProtocolMismatchError
-from .codec import APPEND_ENTRIES, INSTALL_SNAPSHOT, RpcType, encode_request, read_result
-from .connection import TcpConnection
+from .codec import APPEND_ENTRIES, BY_NUMBER, INSTALL_SNAPSHOT, RpcType, encode_request, read_result
+from .connection import TcpConnection, resolve
 from .reader import MessageReader
+from .values import pack
 
 _log = logging.getLogger(__name__)
 
@@ -30,12 +30,19 @@ FOREVER = 1e6  # Seconds (about 11 days); stands in for no timeout.
 _UNSUPPORTED_AFTER_CLOSES = 2
 _UNSUPPORTED_SECONDS = 10.0
 """How long to stop sending pyraft's extension RPCs to a peer that repeatedly closed the connection on them."""
+_PROBE_CALL = BY_NUMBER[1]
+_PROBE = bytes((_PROBE_CALL.number,)) + pack({b"ID": b"\xff", b"ProtocolVersion": -1})
+"""A vote request to which every server responds with an error, without acting on it or closing the connection.
+
+Go rejects the version. pyraft cannot decode the ID, so its transport responds without calling the handler.
+"""
 
 
 class _TcpClientOwner(Protocol):
     """The part of ``TcpTransport`` that outbound connections use."""
 
     _runtime: Runtime
+    _resolver: Resolver
     _timeout: float
     _max_pool: int
 
@@ -64,6 +71,8 @@ class _PooledConnection:
 
     def __init__(self, runtime: Runtime, connection: TcpConnection) -> None:
         self.connection = connection
+        self.health = Health(runtime.now)
+        self.health.record_response()  # The handshake has completed.
         self.reader = MessageReader(self._fill)
         self._runtime = runtime
         self._deadline = 0.0
@@ -79,7 +88,9 @@ class _PooledConnection:
             raise PeerClosedError(f"the connection was lost ({error})") from error
         if not has_response:
             raise PeerClosedError("the peer closed the connection")
-        return read_result(self.reader, call)
+        result = read_result(self.reader, call)
+        self.health.record_response()
+        return result
 
     def _fill(self, in_message: bool) -> bytes:
         remaining = self._deadline - self._runtime.now()
@@ -95,10 +106,11 @@ class ConnectionPool:
         self._transport = transport
         self._runtime = transport._runtime
         self._address = address
-        self._lookup = HostLookup(self._runtime, address)
+        self._route = ""  # The IP address of the latest connection.
         self._lock = self._runtime.lock()
         self._closed = False
         self.used_at = 0.0
+        self.round_trip_s = 0.0  # The duration of the latest probe or heartbeat that got a response.
         self._active: set[TcpConnection] = set()
         self._idle: list[_PooledConnection] = []
         self._reserved: TcpConnection | None = None
@@ -140,22 +152,45 @@ class ConnectionPool:
         """Forget which RPCs the peer supports, because it may have been replaced or upgraded."""
         self._closes = [0, 0]
 
-    def acquire(self, deadline: float, fresh: bool = False, is_urgent: bool = False) -> _PooledConnection:
-        """Return a connection for one RPC, reusing an idle connection unless ``fresh`` is set.
+    def acquire(
+        self, deadline: float, fresh: bool = False, is_urgent: bool = False, is_heartbeat: bool = False
+    ) -> _PooledConnection:
+        """Return a proven connection for one RPC, reusing an idle connection unless ``fresh`` is set.
 
         Args:
             is_urgent: Whether this is a vote request or a heartbeat. Other RPCs leave the connection of the latest
                 one alone, because on a slow link, opening another takes long enough to cause an election.
+            is_heartbeat: Whether this is a heartbeat, which serves as its own probe.
 
         Raises:
             TimeoutError: No connection was established by ``deadline``.
             OSError: Connecting failed.
         """
-        while not fresh:
+        timeout, has_probed = deadline - self._runtime.now(), False
+        while not fresh and (pooled := self._take_idle(is_urgent)) is not None:
+            if is_heartbeat or pooled.health.is_proven:
+                return pooled
+            with suppress(OSError):
+                return self._probe(pooled, probe_timeout(self.round_trip_s))
+            has_probed = True
+        connection = self.new()
+        if is_urgent:
+            self._reserved = connection
+        try:
+            self.connect(connection, self._runtime.now() + timeout)
+        except BaseException:
+            self.drop(connection)
+            raise
+        pooled = _PooledConnection(self._runtime, connection)
+        # If the peer is only slow, this measures it, so that the next probe waits long enough.
+        return self._probe(pooled, timeout) if has_probed else pooled
+
+    def _take_idle(self, is_urgent: bool) -> _PooledConnection | None:
+        while True:
             with self._lock:
                 usable = [idle for idle in self._idle if is_urgent or idle.connection is not self._reserved]
                 if not usable:
-                    break
+                    return None
                 pooled = usable[-1]
                 self._idle.remove(pooled)
                 if is_urgent:
@@ -165,15 +200,20 @@ class ConnectionPool:
                 return pooled
             self.release(pooled, False)
             self.reset_support()  # The peer closed the connection, so it may have restarted.
-        connection = self.new()
-        if is_urgent:
-            self._reserved = connection
+
+    def _probe(self, pooled: _PooledConnection, timeout: float) -> _PooledConnection:
+        """Return ``pooled`` once it has responded to a probe, or close it and raise ``OSError``."""
+        sent_at = self._runtime.now()
         try:
-            self.connect(connection, deadline)
-        except BaseException:
-            self.drop(connection)
+            pooled.exchange(_PROBE_CALL, _PROBE, sent_at + timeout)
+        except BaseException as error:
+            self.drop(pooled.connection)
+            self.close_unproven()
+            if isinstance(error, PeerClosedError | TransportError):
+                raise ConnectionError(str(error)) from error
             raise
-        return _PooledConnection(self._runtime, connection)
+        self.round_trip_s = self._runtime.now() - sent_at
+        return pooled
 
     def release(self, pooled: _PooledConnection, reusable: bool) -> None:
         """Return a connection to the pool, or close it.
@@ -186,6 +226,9 @@ class ConnectionPool:
             keep = reusable and not self._closed and len(self._idle) < self._transport._max_pool
             if keep:
                 self._idle.append(pooled)
+            elif not reusable:  # Whatever broke this connection may have broken the others.
+                for idle in self._idle:
+                    idle.health.doubt()
         if not keep:
             pooled.connection.close()
 
@@ -207,7 +250,10 @@ class ConnectionPool:
 
     def connect(self, connection: TcpConnection, deadline: float) -> None:
         timeout = deadline - self._runtime.now()
-        connection.connect(self._lookup.resolve(deadline), deadline)
+        ips, port = resolve(self._transport._resolver, self._address, deadline)
+        # Start with the route that worked, because another one may drop packets and use up the time.
+        ips = sorted(ips, key=lambda ip: ip != self._route)
+        self._route = connection.connect(ips, port, self._runtime.now() + timeout)
         self._handshake(connection, self._runtime.now() + timeout)
 
     def _handshake(self, connection: TcpConnection, deadline: float) -> None:
@@ -217,6 +263,14 @@ class ConnectionPool:
         with self._lock:
             self._active.discard(connection)
         connection.close()
+
+    def close_unproven(self) -> None:
+        """Close the idle connections that need a probe. After one probe has failed, each could cost a timeout."""
+        with self._lock:
+            unproven = [idle for idle in self._idle if not idle.health.is_proven]
+            self._idle = [idle for idle in self._idle if idle not in unproven]
+        for pooled in unproven:
+            pooled.connection.close()
 
     def close_idle(self) -> None:
         with self._lock:
@@ -230,7 +284,6 @@ class ConnectionPool:
             self._closed = True
             active, idle = list(self._active), self._idle
             self._idle = []
-        self._lookup.close()
         for connection in active:
             connection.abort()
         for pooled in idle:
@@ -261,6 +314,9 @@ class TcpPipeline(AppendPipeline):
         self._queued: list[bytes] | None = []  # Requests queued until the connection is established.
         self._sent_at: deque[float] = deque()
         self._last_response_at = self._runtime.now()
+        self._health = Health(self._runtime.now)
+        self._probe: Signal | None = None  # Present while the next response is that of a probe.
+        self._failure = ""
         try:
             self._connection = pool.new()
         except OSError as error:
@@ -270,6 +326,11 @@ class TcpPipeline(AppendPipeline):
         if self._ended or self._closed:
             raise TransportError(f"{self._label}: the pipeline is {'closed' if self._closed else 'broken'}")
         data = self._transport.encode_cached(request, encode_request)
+        if not self._sent_at and self._queued is None and not self._health.is_proven:
+            self._probe = responded = self._runtime.signal()
+            self._connection.put(_PROBE)
+            with suppress(TransportError):  # Without a thread, the request's own timeout applies.
+                self._transport._submit(partial(self._await_probe, responded))
         self._sent_at.append(self._runtime.now())
         if self._queued is not None:
             with self._lock:
@@ -297,9 +358,18 @@ class TcpPipeline(AppendPipeline):
             _log.exception("%s: the response callback failed", self._label)
             reason = f"the response callback failed: {error!r}"
         self._ended = True
+        if self._probe is not None:
+            self._probe.set()
         self._pool.drop(self._connection)
         if not self._closed:
+            reason = self._failure or reason
             self._on_error(TransportError(f"{self._label}: {transport._close_reason(reason)}"))
+
+    def _await_probe(self, responded: Signal) -> None:
+        if not responded.wait(probe_timeout(self._pool.round_trip_s)):
+            self._failure = "no response to a probe of the idle connection"
+            self._pool.close_unproven()
+            self._connection.abort()
 
     def _open(self) -> None:
         with self._lock:
@@ -312,6 +382,11 @@ class TcpPipeline(AppendPipeline):
         reader = MessageReader(self._fill)
         while reader.start_message():
             response = read_result(reader, APPEND_ENTRIES)
+            self._health.record_response()
+            if self._probe is not None:
+                self._probe.set()
+                self._probe = None
+                continue
             if isinstance(response, str):
                 return f"the peer returned an error: {response}"
             if not self._sent_at:
@@ -422,74 +497,3 @@ class TcpUpload:
 
     def _fail(self, reason: str) -> None:
         self._sender.fail(self._transport._close_reason(reason))
-
-
-class HostLookup:
-    """A DNS resolver for one address. Concurrent callers share a single lookup.
-
-    ``getaddrinfo`` can block for minutes and cannot be interrupted, so it runs on a thread that is never
-    joined.
-    """
-
-    def __init__(self, runtime: Runtime, address: str) -> None:
-        self._runtime = runtime
-        self._address = address
-        self._lock = runtime.lock()
-        self._closed = False
-        self._in_flight: Future[list[Any]] | None = None
-
-    def resolve(self, deadline: float) -> list[Any]:
-        """Resolve the address and return the result of ``getaddrinfo``.
-
-        Raises:
-            TimeoutError: The lookup did not finish by ``deadline``.
-            OSError: The host cannot be resolved, or the resolver was closed.
-        """
-        try:
-            host, port = split_address(self._address, "address")
-        except ConfigError as error:
-            raise OSError(str(error)) from error
-        with suppress(socket.gaierror, ValueError):
-            return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-        future = self._start_lookup(host, port)
-        try:
-            return future.result(max(deadline - self._runtime.now(), 0.0))
-        except CancelledError as error:
-            raise ConnectionAbortedError("closed") from error
-        except TimeoutError as error:
-            raise TimeoutError(f"DNS lookup of {host!r} timed out") from error
-        except ValueError as error:  # The name cannot be encoded for DNS.
-            raise OSError(f"invalid host name {host!r}: {error}") from error
-
-    def close(self) -> None:
-        """Wake all waiting callers. A lookup in flight finishes in the background."""
-        with self._lock:
-            self._closed = True
-            future = self._in_flight
-        if future is not None:
-            future.cancel()
-
-    def _start_lookup(self, host: str, port: int) -> Future[list[Any]]:
-        with self._lock:
-            if self._closed:
-                raise ConnectionAbortedError("closed")
-            if self._in_flight is None:
-                future: Future[list[Any]] = Future()
-                try:
-                    self._runtime.spawn(
-                        f"pyraft-lookup-{host}", partial(self._run_lookup, future, host, port)
-                    )
-                except RuntimeError as error:  # The process cannot start another thread.
-                    raise OSError(str(error)) from error
-                self._in_flight = future
-            return self._in_flight
-
-    def _run_lookup(self, future: Future[list[Any]], host: str, port: int) -> None:
-        try:
-            finish = partial(future.set_result, socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        except Exception as error:
-            finish = partial(future.set_exception, error)
-        with self._lock:
-            self._in_flight = None
-        with suppress(InvalidStateError):  # The future was canceled by close().
-            finish()

@@ -25,8 +25,10 @@ from math import inf
 from typing import Any
 from weakref import WeakSet
 
+from ..._addresses import split_address
 from ..._advice import SECOND_WORKER_HINT
-from ...errors import TransportError
+from ...errors import ConfigError, TransportError
+from ...runtime.resolver import Resolver, socket_address
 from ...runtime.threads import Runtime
 from ..base import PossibleProtocolMismatchError
 
@@ -48,6 +50,8 @@ _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPALIVE", 10), ("TCP_KEEPINTVL", 5),
 """TCP keepalive settings: idle seconds, seconds between probes, and failed probes before the peer is dead."""
 
 _TLS_ALERT_SECONDS = 0.2
+_NO_ROUTE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH, errno.EHOSTUNREACH)
+"""The errors for an address that this host cannot use, which say nothing about the peer's process."""
 
 closed_after_fork: WeakSet[socket.socket] = WeakSet()
 """The sockets that a forked child closes.
@@ -101,40 +105,47 @@ class TcpConnection:
         if sock is not None:
             self._prepare(sock)
 
-    def connect(self, addresses: Sequence[Any], deadline: float) -> None:
-        """Connect to the first reachable address in ``addresses``, a result of ``getaddrinfo``.
+    def connect(self, ips: Sequence[str], port: int, deadline: float) -> str:
+        """Connect to ``port`` on the first reachable address in ``ips``, and return that address.
 
         Raises:
             TimeoutError: No connection was established by ``deadline``.
+            ConnectionRefusedError: Every address to which there is a route refused the connection.
             OSError: Connecting failed for every address.
         """
-        failure: OSError = OSError("the host has no addresses")
-        for attempt, (family, kind, protocol, _, address) in enumerate(addresses):
+        failures = []
+        for attempt, ip in enumerate(ips):
             remaining = deadline - self._runtime.now()
             if remaining <= 0:
                 raise TimeoutError("connection timed out")
-            sock = socket.socket(family, kind, protocol)
-            with self._lock:
-                if self._aborted:
-                    sock.close()
-                    raise ConnectionAbortedError("closed")
-                self._sock = sock
             try:
                 # Split the time, because this address may silently drop packets.
-                sock.settimeout(remaining / (len(addresses) - attempt))
-                sock.connect(address)
-                _reject_self_connection(sock)
-                self._prepare(sock)
+                self._connect_to(ip, port, remaining / (len(ips) - attempt))
             except OSError as error:
-                failure = error
-                with self._lock:
-                    self._sock = None
-                    sock.close()
-                continue
-            if self._aborted:
+                failures.append(error)
+            else:
+                return ip
+        raise min(failures, key=lambda e: (e.errno in _NO_ROUTE, isinstance(e, ConnectionRefusedError)))
+
+    def _connect_to(self, ip: str, port: int, timeout: float) -> None:
+        family, address = socket_address(ip, port)
+        sock = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            with self._lock:
+                if self._aborted:
+                    raise ConnectionAbortedError("closed")
+                self._sock = sock
+            sock.settimeout(timeout)
+            sock.connect(address)
+            _reject_self_connection(sock)
+            self._prepare(sock)
+            if self.is_aborted:
                 raise ConnectionAbortedError("closed")
-            return
-        raise failure
+        except OSError:
+            with self._lock:
+                self._sock = None
+                sock.close()
+            raise
 
     def handshake(self, deadline: float) -> None:
         """Perform the handshake, which plain TCP does not need. Called by the receiving thread."""
@@ -329,6 +340,19 @@ class TcpConnection:
         if self._sock is not None:
             with suppress(OSError):
                 self._sock.shutdown(socket.SHUT_RDWR)
+
+
+def resolve(resolver: Resolver, address: str, deadline: float) -> tuple[Sequence[str], int]:
+    """Return the IP addresses and the port of a peer's ``address``.
+
+    Raises:
+        OSError: The address is malformed, or ``Resolver.resolve`` failed.
+    """
+    try:
+        host, port = split_address(address, "address")
+    except ConfigError as error:
+        raise OSError(str(error)) from error
+    return resolver.resolve(host, deadline), port
 
 
 def _reject_self_connection(sock: socket.socket) -> None:

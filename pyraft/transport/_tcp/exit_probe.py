@@ -6,9 +6,9 @@ import errno
 from collections.abc import Callable
 from typing import Any
 
+from ...runtime.resolver import Resolver
 from ...runtime.threads import Runtime
-from .client import HostLookup
-from .connection import TcpConnection
+from .connection import TcpConnection, resolve
 
 _TIMEOUT = 1.0  # seconds
 _ATTEMPTS = 3  # A proxy in front of a dead server accepts and closes connections forever.
@@ -17,9 +17,12 @@ _ATTEMPTS = 3  # A proxy in front of a dead server accepts and closes connection
 class ExitProbe:
     """One check of an address. ``close`` interrupts it from any thread."""
 
-    def __init__(self, runtime: Runtime, submit: Callable[[Callable[[], None]], Any], address: str) -> None:
+    def __init__(
+        self, runtime: Runtime, resolver: Resolver, submit: Callable[[Callable[[], None]], Any], address: str
+    ) -> None:
         self._runtime = runtime
-        self._lookup = HostLookup(runtime, address)
+        self._resolver = resolver
+        self._address = address
         self._connections = [TcpConnection(runtime, submit, _TIMEOUT) for _ in range(_ATTEMPTS)]
 
     def is_refused(self) -> bool:
@@ -27,7 +30,7 @@ class ExitProbe:
         for connection in self._connections:
             deadline = self._runtime.now() + _TIMEOUT
             try:
-                connection.connect(self._lookup.resolve(deadline), deadline)
+                connection.connect(*resolve(self._resolver, self._address, deadline), deadline)
                 # An exiting process may close its listener last, which ends this connection too.
                 while connection.receive(_TIMEOUT) and self._runtime.now() < deadline:
                     pass  # A gRPC server sends its settings first.
@@ -40,6 +43,5 @@ class ExitProbe:
         return False
 
     def close(self) -> None:
-        self._lookup.close()
         for connection in self._connections:
             connection.abort()

@@ -24,7 +24,7 @@ from pyraft.messages import (
     RpcHeader,
 )
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.transport import GrpcTransport, TcpTransport, grpc_transport
+from pyraft.transport import GrpcTransport, TcpTransport
 from pyraft.transport._grpc import client as grpc_client
 from pyraft.transport._grpc import options as grpc_options
 from pyraft.transport._snapshot_stream import DEAD_SECONDS
@@ -94,7 +94,7 @@ def pair(request, handler, monkeypatch):
     )
     monkeypatch.setattr(grpc_client, "DEAD_SECONDS", SOON)
     monkeypatch.setattr(grpc_options, "DEAD_SECONDS", SOON)
-    monkeypatch.setattr(grpc_transport, "_PING_SECONDS", SOON)
+    monkeypatch.setattr(grpc_client, "_PING_SECONDS", SOON)
     with closing(request.param("127.0.0.1:0")) as sender, closing(request.param("127.0.0.1:0")) as receiver:
         receiver.serve(handler)
         yield sender, receiver.local_address
@@ -154,9 +154,8 @@ def test_slow_receiver_is_not_considered_dead(pair, handler):
     assert outcome.get(timeout=30) == RESPONSE
 
 
-def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler, monkeypatch):
+def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler):
     """A snapshot that saturates a slow link also causes timeouts, and aborting would restart it endlessly."""
-    monkeypatch.setattr(grpc_transport, "_RECONNECT_AFTER_SECONDS", 0.1)
     sender, address = pair
     peer, vote = Server("b", address), RequestVoteRequest(HEADER, 7, 3, 2)
     assert sender.call(peer, vote, 10) == GRANTED
@@ -165,7 +164,7 @@ def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler,
     outcome = send(pair, source, 1000)
     assert handler.began.wait(10)
 
-    for _ in range(grpc_transport._RECONNECT_AFTER_TIMEOUTS):
+    for _ in range(3):
         with suppress(TransportError):
             sender.call(peer, vote, 0.1)
     assert sender.call(peer, vote, 10) == GRANTED

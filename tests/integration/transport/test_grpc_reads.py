@@ -10,6 +10,7 @@ from pyraft.errors import RaftError, TransportError, UnsupportedProtocolError
 from pyraft.messages import AppendEntriesRequest, RpcHeader
 from pyraft.transport import GrpcTransport
 from pyraft.transport import grpc_transport as module
+from pyraft.transport._grpc.channels import Lane
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak, config, eventually
 from tests.support.rpcs import HEADER, Answering, QueueingHandler, answer_to, append, peer_of
 
@@ -39,7 +40,7 @@ def test_heartbeats_share_neither_a_stream_nor_a_connection_with_entries(make):
         entries.send(append(number))
         assert events.get(timeout=WAIT_TIMEOUT).last_log == number
         assert stream.beat().success
-    client._peers[server.local_address]._bulk.channel.close()
+    client._peers[server.local_address]._current[Lane.BULK].channel.close()
     assert isinstance(events.get(timeout=WAIT_TIMEOUT), TransportError)
     assert stream.beat().success
 

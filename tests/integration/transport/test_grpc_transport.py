@@ -105,8 +105,7 @@ ROOT = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="needs SIGSTOP")
-def test_frozen_peer_is_detected_and_reached_again_after_it_resumes(make, monkeypatch):
-    monkeypatch.setattr(module, "_RECONNECT_AFTER_SECONDS", 0.1)
+def test_frozen_peer_keeps_its_pipeline_and_is_reached_again_after_it_resumes(make):
     server = subprocess.Popen(
         [sys.executable, "-c", FROZEN_SERVER.format(root=ROOT)],
         stdin=subprocess.PIPE,
@@ -125,20 +124,13 @@ def test_frozen_peer_is_detected_and_reached_again_after_it_resumes(make, monkey
         server.send_signal(signal.SIGSTOP)
         os.waitpid(server.pid, os.WUNTRACED)  # its threads may keep running briefly after the signal
         pipeline.send(append(2))
-        deadline = time.monotonic() + 10
-        with pytest.raises(Empty):
-            while time.monotonic() < deadline:
-                began = time.monotonic()
-                with pytest.raises(TransportError):
-                    transport.call(peer, VOTE, 0.05)
-                assert time.monotonic() - began < 2
-                if not events.empty():
-                    assert isinstance(events.get(), TransportError)  # the pipeline reports that it failed
-                    events.get(timeout=0.05)
-        with pytest.raises(TransportError):
-            pipeline.send(append(3))
+        for request in (VOTE, append(3)) * 2:
+            with pytest.raises(TransportError, match="no response"):
+                transport.call(peer, request, 0.05)
 
         server.send_signal(signal.SIGCONT)
+        assert events.get(timeout=10).last_log == 2
+        pipeline.close()
         began = time.monotonic()
         while True:
             try:
@@ -554,15 +546,3 @@ def test_importing_transports_does_not_import_grpc():
         [sys.executable, "-c", code], cwd=ROOT, timeout=30, capture_output=True, text=True, check=True
     )
     assert ended.stdout.strip() == "False"
-
-
-def test_entries_leave_the_connection_of_a_pipeline_that_got_no_response(make):
-    server, client = make(), make()
-    server.serve(QueueingHandler())
-    pipeline = client.pipeline(peer_of(server), lambda response: None, lambda error: None)
-    channels = client._connect(peer_of(server))
-    control, bulk = channels._control, channels._bulk
-    pipeline.send(append(1))
-    pipeline.close()
-    assert channels._control is control
-    assert channels._bulk is not bulk

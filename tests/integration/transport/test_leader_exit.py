@@ -13,6 +13,7 @@ import pytest
 from pyraft import Raft
 from pyraft.configuration import Server
 from pyraft.messages import AppendEntriesRequest
+from pyraft.runtime.resolver import Resolver
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport import GrpcTransport, TcpTransport
 from pyraft.transport._dual import DualTransport
@@ -92,7 +93,9 @@ def test_running_leader_is_not_reported_and_logs_nothing(make, authority, monkey
     monkeypatch.setattr(exit_probe, "_TIMEOUT", 0.1)
     leader = make(Answering(), tls=authority("ours"))
 
-    assert not exit_probe.ExitProbe(ThreadRuntime(), print, leader.local_address).is_refused()
+    assert not exit_probe.ExitProbe(
+        ThreadRuntime(), Resolver(ThreadRuntime()), print, leader.local_address
+    ).is_refused()
 
     eventually(lambda: not len(getattr(leader, "_inbound", ())))
     assert not caplog.records

@@ -82,10 +82,6 @@ class OnThePeersPort(socket.socket):
         super().connect(address)
 
 
-def addresses_of(*names):
-    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", name) for name in names]
-
-
 def free_address():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return listener.getsockname()
@@ -97,7 +93,7 @@ def test_tcp_self_connect_is_treated_as_connection_refused(monkeypatch):
     monkeypatch.setattr(tcp_connection.socket, "socket", OnThePeersPort)
     connection = TcpConnection(ThreadRuntime(), submit, 20.0)
     with closing(connection), pytest.raises(ConnectionRefusedError):
-        connection.connect(addresses_of(address), ThreadRuntime().now() + 20)
+        connection.connect([address[0]], address[1], ThreadRuntime().now() + 20)
     monkeypatch.undo()
     with socket.create_server(address, reuse_port=False):
         pass  # the port is free, so the peer can start immediately
@@ -114,11 +110,11 @@ class Clock(ThreadRuntime):
 
 def test_unresponsive_address_leaves_time_to_try_the_next(monkeypatch):
     """Packets to one of a host's addresses may be dropped, for example by a firewall that blocks IPv6."""
-    silent, clock = ("127.0.0.1", 1), Clock()
+    silent, clock = "127.0.0.2", Clock()
 
     class Swallowed(socket.socket):
         def connect(self, address):
-            if address == silent:
+            if address[0] == silent:
                 clock.seconds += self.gettimeout()
                 raise TimeoutError
             super().connect(address)
@@ -127,7 +123,7 @@ def test_unresponsive_address_leaves_time_to_try_the_next(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         connection = TcpConnection(clock, submit, 20.0)
         with closing(connection):
-            connection.connect(addresses_of(silent, silent, listener.getsockname()), deadline=60.0)
+            connection.connect([silent, silent, "127.0.0.1"], listener.getsockname()[1], deadline=60.0)
             assert connection.is_idle
     assert clock.seconds < 60
 

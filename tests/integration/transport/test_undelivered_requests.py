@@ -11,6 +11,7 @@ import pytest
 from pyraft import NotDeliveredError
 from pyraft.configuration import Server
 from pyraft.runtime import ThreadRuntime
+from pyraft.runtime.resolver import Resolver
 from pyraft.transport import GrpcTransport
 from pyraft.transport._tcp.exit_probe import ExitProbe
 from tests.support.clusters import WAIT_TIMEOUT
@@ -62,5 +63,9 @@ def test_exit_is_detected_after_a_reset_on_macos(monkeypatch, call):
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         monkeypatch.setattr(socket.socket, call, reset)
-        with closing(ExitProbe(ThreadRuntime(), print, f"127.0.0.1:{listener.getsockname()[1]}")) as probe:
+        with closing(
+            ExitProbe(
+                ThreadRuntime(), Resolver(ThreadRuntime()), print, f"127.0.0.1:{listener.getsockname()[1]}"
+            )
+        ) as probe:
             assert probe.is_refused()

@@ -26,7 +26,7 @@ DEAD_CONNECTIONS = Suite(
             "is_due = unacknowledged > 0 or probes > 1",
             "is_due = unacknowledged > 0",
         ),
-        ("grpc-ping-not-sent", "transport/grpc_transport.py", "                connections.ping()\n", ""),
+        ("grpc-ping-not-sent", "transport/grpc_transport.py", "            upload.check_connection()\n", ""),
         (
             "grpc-keepalive-not-set",
             "transport/_grpc/options.py",
@@ -98,7 +98,7 @@ GRPC_READS = Suite(
     "the pipelines that confirm reads are independent of entries, bounded, and opened only where they help",
     ("tests/integration/transport/test_grpc_reads.py", "tests/sim/scenarios/test_direct_reads.py"),
     (
-        ("reads-queue-behind-entries", "transport/_grpc/client.py", "self._control if", "self._bulk if"),
+        ("reads-queue-behind-entries", "transport/grpc_transport.py", "Lane.CONTROL if", "Lane.BULK if"),
         (
             "older-heartbeat-stream-kept",
             "transport/grpc_transport.py",
