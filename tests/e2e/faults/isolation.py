@@ -66,6 +66,8 @@ def run(scenario: str, subject: str, folder: Path, rounds: int = 1) -> Result:
 def _provide_etcd(scenario: str) -> None:
     if scenario == "hanging-fsm":
         raise UnavailableError("etcd has no custom state machine")
+    if scenario == "no-dns":
+        raise UnavailableError("etcd is configured with IP addresses")
     if not shutil.which("etcd"):
         try:
             peers.provide("etcd")

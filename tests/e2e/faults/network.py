@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 from threading import Event
 
@@ -22,6 +23,7 @@ HOSTS = {f"n{number}": f"10.77.{number}.2" for number in range(3)}
 # Without ARP, an interface addresses frames to its own MAC. All share one, so frames can be relayed unchanged.
 _MAC = "02:00:00:00:00:01"
 _FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
+_NAMES = Path("/run/hosts")
 _ETH_P_IP, _SOL_PACKET, _PACKET_VNET_HDR = 0x800, 263, 15
 _IP_OFFSET = 10 + 14  # The virtio and Ethernet headers.
 
@@ -60,6 +62,47 @@ def create() -> None:
         raise UnavailableError(f"cannot create the network: {error.stderr.strip()}") from error
 
 
+def create_names() -> None:
+    """Make ``HOST.test`` resolve to the address of each host, from a private file and nowhere else."""
+    _NAMES.write_text("".join(f"{address} {host}.test\n" for host, address in HOSTS.items()))
+    try:
+        _shell(f"""
+            echo 'hosts: files' >/run/nsswitch.conf
+            mount --bind /run/nsswitch.conf /etc/nsswitch.conf
+            mount --bind {_NAMES} /etc/hosts
+        """)
+    except subprocess.CalledProcessError as error:
+        raise UnavailableError(f"cannot create host names: {error.stderr.strip()}") from error
+
+
+@contextmanager
+def failing_lookups() -> Iterator[None]:
+    """Make every lookup of the names from ``create_names`` fail."""
+    names = _NAMES.read_text()
+    _NAMES.write_text("")
+    try:
+        yield
+    finally:
+        _NAMES.write_text(names)
+
+
+class _Nat:
+    """A table of TCP connections that forgets the idle ones. Only a SYN adds a connection again."""
+
+    def __init__(self, idle_seconds: float) -> None:
+        self._idle_seconds = idle_seconds
+        self._started_at = time.monotonic()
+        self._used_at: dict[frozenset[bytes], float] = {}
+
+    def passes(self, packet: bytes) -> bool:
+        ends = frozenset([packet[12:16] + packet[20:22], packet[16:20] + packet[22:24]])
+        now, is_syn = time.monotonic(), packet[33] & 2
+        if not is_syn and now > self._used_at.get(ends, self._started_at) + self._idle_seconds:
+            return False
+        self._used_at[ends] = now
+        return True
+
+
 @contextmanager
 def black_hole(host: str) -> Iterator[None]:
     """Drop every packet to and from ``host``, including those of clients."""
@@ -73,13 +116,16 @@ def black_hole(host: str) -> Iterator[None]:
 
 @contextmanager
 def degraded(
-    delay: float = 0.0, drops: Callable[[set[str], int], bool] = lambda hosts, size: False
+    delay: float = 0.0,
+    drops: Callable[[set[str], int], bool] = lambda hosts, size: False,
+    idle_seconds: float = inf,
 ) -> Iterator[None]:
     """Forward the packets between hosts in user space, which needs neither netem nor a firewall.
 
     Args:
         delay: The one-way delay in seconds.
         drops: Whether to drop a packet, given its two hosts and its size in bytes.
+        idle_seconds: The idle time after which all further packets of a connection are dropped.
     """
     healed = Event()
     with (
@@ -89,7 +135,7 @@ def degraded(
         # A veth leaves checksums and segmentation undone. This header passes that state on.
         links.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
         links.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-        relay = pool.submit(_relay, links, delay, drops, healed)
+        relay = pool.submit(_relay, links, delay, drops, _Nat(idle_seconds), healed)
         try:
             _FORWARDING.write_text("0")
             yield
@@ -99,7 +145,9 @@ def degraded(
             relay.result()
 
 
-def _relay(links: socket.socket, delay: float, drops: Callable[[set[str], int], bool], healed: Event) -> None:
+def _relay(
+    links: socket.socket, delay: float, drops: Callable[[set[str], int], bool], nat: _Nat, healed: Event
+) -> None:
     hosts = {socket.inet_aton(address): host for host, address in HOSTS.items()}
     queue: deque[tuple[float, bytes, str]] = deque()
     while not healed.is_set():
@@ -108,7 +156,7 @@ def _relay(links: socket.socket, delay: float, drops: Callable[[set[str], int], 
             frame, (source, *_) = links.recvfrom(1 << 17)
             packet = frame[_IP_OFFSET:]
             destination = hosts.get(packet[16:20])
-            if destination and not drops({source, destination}, len(packet)):
+            if destination and not drops({source, destination}, len(packet)) and nat.passes(packet):
                 queue.append((time.monotonic() + delay, frame, destination))
         while queue and queue[0][0] <= time.monotonic():
             _, frame, destination = queue.popleft()

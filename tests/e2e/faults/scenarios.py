@@ -164,6 +164,32 @@ def black_hole(trial: Trial) -> None:
         trial.measure(time.monotonic(), leader)
 
 
+def forgotten_connections(trial: Trial) -> None:
+    trial.start_members()
+    for member in trial.members:
+        retry(partial(member.put, "opens", b"connections"), f"{member.id} serves writes")
+    leader, _ = trial.leader()
+    with network.degraded(idle_seconds=5.0):  # Shorter than the interval of TCP keepalives.
+        time.sleep(DURATION)
+        start = time.monotonic()
+        trial.load.start(leader)
+        trial.measure(start, seconds=0.0)
+
+
+def no_dns(trial: Trial) -> None:
+    network.create_names()
+    for member in trial.members:
+        member.members = ",".join(f"{id}={id}.test:7000" for id in network.HOSTS)
+    trial.start_members()
+    leader = trial.start_load()
+    with network.failing_lookups():
+        start = time.monotonic()
+        leader.process.kill()
+        leader.process.wait(WAIT_TIMEOUT)
+        trial.measure(start, leader, seconds=0.0)
+    leader.start()
+
+
 def stop_leader(how: signal.Signals, trial: Trial) -> None:
     trial.start_members()
     trial.start_load()
@@ -219,6 +245,18 @@ SCENARIOS = {
         black_hole,
         "2 s; 4 s for every client",
         lambda ours, etcd: ours.outage <= 2 and ours.slowest <= 4,
+    ),
+    "forgotten-connections": Scenario(
+        "A NAT has forgotten the idle connections",
+        forgotten_connections,
+        "3 s for every client; no election",
+        lambda ours, etcd: ours.slowest <= 3 and ours.elections == 0,
+    ),
+    "no-dns": Scenario(
+        "The leader is killed while DNS is down",
+        no_dns,
+        "1 s",
+        lambda ours, etcd: ours.outage <= 1 and ours.slowest < inf,
     ),
     "kill": Scenario(
         "The leader's process is killed",

@@ -19,7 +19,6 @@ from tests.support.serve_processes import Process
 DATA = Path("/run/data")  # On the private tmpfs.
 CLIENTS = {id: f"{address}:7100" for id, address in HOSTS.items()}
 PEERS = {id: f"{address}:7000" for id, address in HOSTS.items()}
-_MEMBERS = ",".join(f"{id}={address}" for id, address in PEERS.items())
 _PROGRAM = [sys.executable, "-m", "tests.e2e.faults.member"]
 
 
@@ -32,12 +31,13 @@ class Member(Process):
         super().__init__(folder, id, 0, {})
         self.id = id
         self.clients = CLIENTS[id]
+        self.members = ",".join(f"{id}={address}" for id, address in PEERS.items())
 
     def command_line(self) -> list[str]:
         return [*inside(self.id), *self.program()]
 
     def program(self) -> list[str]:
-        options = ["--id", self.id, "--clients", self.clients, "--members", _MEMBERS, "--insecure"]
+        options = ["--id", self.id, "--clients", self.clients, "--members", self.members, "--insecure"]
         return [*_PROGRAM, "serve", str(DATA / self.id), *options]
 
     def put(self, key: str, value: bytes) -> None:
@@ -71,7 +71,7 @@ class GrpcMember(Member):
     has_sessions = False
 
     def program(self) -> list[str]:
-        return [*_PROGRAM, "open", str(DATA / self.id), self.id, self.clients, _MEMBERS]
+        return [*_PROGRAM, "open", str(DATA / self.id), self.id, self.clients, self.members]
 
 
 class EtcdMember(Member):
