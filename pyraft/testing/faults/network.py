@@ -150,6 +150,21 @@ class FalseRefusals(Fault):
         pass
 
 
+class DeadConnections(Fault):
+    """A NAT or proxy forgets some connections. They stay open and deliver nothing, while new ones work."""
+
+    name = "dead connections"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        share = rng.choice([0.3, 1.0])
+        for src, dst in links_between(cluster, cluster.servers.values(), cluster.servers.values()):
+            if rng.random() < share:
+                cluster.network.kill_connections(src, dst, calls=rng.random() < 0.5)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        pass
+
+
 class SlowLinks(Fault):
     """Some links are slow, often in one direction only, or all links are too slow for an election to finish."""
 

@@ -26,6 +26,7 @@ KINDS: tuple[type[Fault], ...] = (
     network.BridgePartition,
     network.HalfDeafLeader,
     network.FalseRefusals,
+    network.DeadConnections,
     network.SlowLinks,
     process.Crash,
     process.CrashAll,
@@ -243,6 +244,7 @@ PROFILES: dict[str, Profile] = {
     "network": Profile(
         (
             network.BadNetwork,
+            network.DeadConnections,
             network.SlowLinks,
             network.FlappingPartition,
             replication.LateEntries,

@@ -28,6 +28,7 @@ from ...messages import (
     Response,
 )
 from ...transport._grpc.codec import METHODS, Method
+from ...transport._health import PROBE_SECONDS, PROOF_SECONDS
 from ...transport._snapshot_stream import SnapshotReceiver, SnapshotSender
 from ...transport.base import AppendPipeline, IncomingRpc, RpcHandler, Transport
 from .rpc import SNAPSHOT_CHUNK_BYTES, NetworkWatcher, RpcResult, SimCall, SimPipeline, SimSnapshotStream
@@ -178,6 +179,15 @@ class SimNetwork:
         if (transport := self.serving(src)) is not None:
             transport.check_leader(dst, is_firewalled=True)
 
+    def kill_connections(self, src: str, dst: str, calls: bool) -> None:
+        """Silently lose the open streams from ``src`` to ``dst``. New ones work, and ``heal`` revives none.
+
+        Args:
+            calls: Whether the connection for unary calls, such as heartbeats, is lost too.
+        """
+        if (transport := self.serving(src)) is not None:
+            transport.kill_connections(dst, calls)
+
     def reset_connections(self, address: str) -> None:
         """Reset the connections to ``address``, as the OS does when a process exits.
 
@@ -305,6 +315,7 @@ class SimTransport(Transport):
         self._streams: dict[SimPipeline, None] = {}
         self._snapshots_out: dict[SimSnapshotStream, None] = {}
         self._snapshots_in: dict[SimSnapshotStream, None] = {}
+        self._died_at: dict[str, float] = {}  # When the connection for calls was lost, by address.
         network.join(self)
 
     @property
@@ -336,8 +347,9 @@ class SimTransport(Transport):
             raise TransportError(f"the transport at {self._address} is closed")
         call = SimCall(self, peer.address, METHODS[type(request)])
         self._calls[call] = None
-        call.send(request)
         try:
+            if self._has_live_connection(call):
+                call.send(request)
             call.done.wait(timeout)
         finally:
             self._calls.pop(call, None)
@@ -352,6 +364,22 @@ class SimTransport(Transport):
                 f"{type(request).__name__} to {peer.id} at {peer.address}: no response within {timeout:g} s"
             )
         return call.outcome
+
+    def _has_live_connection(self, call: SimCall) -> bool:
+        """Replace a dead connection at the cost that real transports pay: a probe if it is idle, or else the call."""
+        died_at = self._died_at.pop(call.dst, None)
+        if died_at is None:
+            return True
+        return self.network.scheduler.time >= died_at + PROOF_SECONDS and not call.done.wait(PROBE_SECONDS)
+
+    def kill_connections(self, address: str, calls: bool) -> None:
+        """See ``SimNetwork.kill_connections``."""
+        if calls:
+            self._died_at.setdefault(address, self.network.scheduler.time)
+        streams: list[SimPipeline | SimSnapshotStream] = [*self._streams, *self._snapshots_out]
+        for stream in streams:
+            if stream.dst == address:
+                stream.kill()
 
     def allows_second_pipeline(self, peer: Server) -> bool:
         return True
@@ -401,6 +429,7 @@ class SimTransport(Transport):
             self._snapshots_out.pop(stream, None)
 
     def forget(self, peer: Server) -> None:
+        self._died_at.pop(peer.address, None)
         for call in list(self._calls):
             if call.dst == peer.address:
                 call.finish(TransportError("the connections to the peer were closed"))

@@ -317,6 +317,10 @@ class SimPipeline(AppendPipeline):
         self._source.runtime.enter()
         self._end()
 
+    def kill(self) -> None:
+        """Drop all further messages, without notifying either end."""
+        self._forward.is_broken = self._reverse.is_broken = True
+
     def fail(self, reason: str) -> None:
         """Report to the sender that the stream has failed. Safe to call between steps."""
         if self._failure or self._ended:
@@ -451,6 +455,10 @@ class SimSnapshotStream:
     def _is_reachable(self) -> bool:
         src, dst, network = self.src, self.dst, self._network
         return network.reachable(src, dst) and network.reachable(dst, src)
+
+    def kill(self) -> None:
+        """Drop all further messages, without notifying either end."""
+        self._forward.is_broken = self._reverse.is_broken = True
 
     def break_at_sender(self, reason: str) -> None:
         """Report to the sender that the stream has failed. Safe to call between steps."""
