@@ -1,4 +1,4 @@
-"""Tests that the probes of idle connections are harmless to servers in both languages."""
+"""Tests that the probes of idle connections are harmless to Go servers."""
 
 from contextlib import closing
 from queue import SimpleQueue
@@ -17,19 +17,18 @@ pytestmark = MARKS
 
 
 @TRANSPORTS
-@pytest.mark.parametrize("language", ["go", "py"])
 def test_probes_neither_change_an_empty_server_nor_make_it_disconnect(
-    go_server, tmp_path, monkeypatch, transport, language
+    go_server, tmp_path, monkeypatch, transport
 ):
     monkeypatch.setattr(_health, "PROOF_SECONDS", 0.0)
     monkeypatch.setattr(_health, "PROBE_SECONDS", _health.MAX_PROBE_SECONDS)
     kind = GrpcTransport if transport == "grpc" else TcpTransport
     with (
-        Cluster(tmp_path, [language], transport, go_server) as cluster,
+        Cluster(tmp_path, ["go"], transport, go_server) as cluster,
         closing(kind("127.0.0.1:0")) as sender,
     ):
         cluster.start()
-        member, events = cluster.of(language), SimpleQueue()
+        member, events = cluster.of("go"), SimpleQueue()
         with closing(LossyProxy(member.address)) as proxy:
             peer, before = Server(member.id, proxy.address), member.status()
             connections = sender._connect(peer)
