@@ -138,6 +138,7 @@ class NodeContext(NodeServices):
                     self.metrics.main_woke_late(now - deadline)
                     self.fsm.unread_errors.log_pending(now)
                     self.problems.log_periodically(now)
+                    self.transport._look_up_members(self.state.configuration)
                     return None
                 self.finish_transfer(_transfer_failed(f"{transfer.target} did not become leader in time"))
             elif isinstance(event, ConfigReloaded):

@@ -373,6 +373,9 @@ class Transport(ABC):
         """
         return ()
 
+    def _look_up_members(self, configuration: Configuration) -> None:  # noqa: B027  (optional to override)
+        """Learn the members' IP addresses before they are needed. Called periodically; never blocks."""
+
     def forget(self, peer: Server) -> None:  # noqa: B027  (optional to override)
         """Release the connections and threads kept for ``peer``. A later RPC to the peer reconnects."""
 

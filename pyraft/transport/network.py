@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
 from .._addresses import check_dialable, is_wildcard_host, split_address
-from ..configuration import Server
+from ..configuration import Configuration, Server
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse
 from ..runtime.executor import DaemonExecutor
@@ -30,6 +30,8 @@ CLOSE_SECONDS = 5.0
 """How long ``close`` waits for threads to exit."""
 IDLE_SECONDS = 600.0
 """The idle time after which a peer's connections are closed, because the peer may have been removed."""
+_LOOKUP_SECONDS = 30.0
+"""The interval between lookups of the members' names."""
 
 
 class Connections(Protocol):
@@ -70,6 +72,8 @@ class NetworkTransport(Transport, Generic[C]):
         self._lock = self._runtime.lock()
         self._workers = DaemonExecutor(self._runtime, name, max_workers)
         self._resolver = Resolver(self._runtime)
+        self._looked_up: Configuration | None = None
+        self._lookup_due = 0.0
         self._address = ""
         self._closed = False
         self._handler: RpcHandler | None = None
@@ -101,6 +105,17 @@ class NetworkTransport(Transport, Generic[C]):
             if self._closed:
                 raise TransportError(self._close_reason())
             self._handler = handler
+
+    def _look_up_members(self, configuration: Configuration) -> None:
+        # Followers first connect to each other when the leader fails, and DNS may fail together with it.
+        now = self._runtime.now()
+        if configuration is self._looked_up and now < self._lookup_due:
+            return
+        self._looked_up, self._lookup_due = configuration, now + _LOOKUP_SECONDS
+        for server in configuration.servers:
+            if server.address != self._address:
+                with suppress(ConfigError):  # A Go leader can add a member with a malformed address.
+                    self._resolver.refresh(split_address(server.address, "address")[0])
 
     def forget(self, peer: Server) -> None:
         with self._lock:

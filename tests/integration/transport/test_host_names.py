@@ -6,13 +6,13 @@ from contextlib import suppress
 
 import pytest
 
-from pyraft import Server, TransportError
+from pyraft import Raft, Server, Store, TransportError
 from pyraft.runtime import resolver
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
 from pyraft.transport._dual import DualTransport
 from pyraft.transport._tcp.exit_probe import ExitProbe
 from tests.support.authorities import Authority
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.rpcs import GRANTED, VOTE, Answering
 
 pytestmark = pytest.mark.parametrize("kind", [TcpTransport, GrpcTransport, DualTransport])
@@ -77,3 +77,20 @@ def test_a_peer_is_gone_if_every_usable_address_refuses(make, ips, monkeypatch, 
     with monkeypatch.context() as patch:
         patch.setattr(socket.socket, "connect", connect)
         assert ExitProbe(sender._runtime, sender._resolver, print, f"{NAME}:7").is_refused() == is_gone
+
+
+@pytest.mark.slow
+def test_a_follower_reaches_a_member_for_the_first_time_while_dns_is_down(make, ips, tmp_path):
+    first, second, peer = make(), make(), named(make(Answering()))
+    members = {"n1": first.local_address}
+    with (
+        Raft.open(tmp_path / "1", id="n1", fsm=Store(), transport=first, bootstrap=members) as leader,
+        Raft.open(tmp_path / "2", id="n2", fsm=Store(), transport=second),
+    ):
+        leader.wait_for_leader(WAIT_TIMEOUT)
+        leader.add_nonvoter("n2", second.local_address).result(WAIT_TIMEOUT)
+        leader.add_nonvoter("n3", named(make()).address).result(WAIT_TIMEOUT)
+        eventually(lambda: second._resolver.known(NAME))
+        ips.clear()
+
+        assert vote(second, peer) == GRANTED
