@@ -16,7 +16,6 @@ from calendar import timegm
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -418,13 +417,9 @@ def _not_yet_valid(tls: Tls, now: int) -> str:
         ("the CA certificate", tls.files and tls.files[2], tls.ca, min),
         ("the client CA certificate", tls.client_ca_file, tls.client_ca or b"", min),
     ):
-        start = pick([period.not_before for period in _periods(pem)] or [now])
-        if start > now:
+        if pick([period.not_before for period in _periods(pem)] or [now]) > now:
             where = f" in {path}" if path else ""
-            return (
-                f"{name}{where} is not valid until {datetime.fromtimestamp(start, UTC):%Y-%m-%d %H:%M:%S} UTC. "
-                "Wait until then, or check the clocks of this machine and of the issuer"
-            )
+            return f"{name}{where} is not yet valid. Check its start date and the clock of this machine"
     return ""
 
 

@@ -119,6 +119,7 @@ CONFINED = {
     "grpc": [
         "transport.grpc_transport",
         "transport._grpc.client",
+        "transport._grpc.channels",
         "transport._grpc.options",
         "transport._grpc.server",
         "transport.admin",

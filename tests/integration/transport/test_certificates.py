@@ -213,8 +213,8 @@ def test_a_certificate_is_reported_and_not_loaded_until_it_is_valid(tmp_path):
 
     runtime.ahead, runtime.wall_time_ns = 10, lambda: issued * 10**9
     assert certificates.current() is old
-    assert "not valid until" in certificates.problems()[0]
-    assert "not valid until" in Certificates(runtime, new).problems()[0]
+    assert "not yet valid" in certificates.problems()[0]
+    assert "not yet valid" in Certificates(runtime, new).problems()[0]
 
     runtime.ahead, runtime.wall_time_ns = 20, time.time_ns
     assert certificates.current() == new
