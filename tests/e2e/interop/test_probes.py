@@ -3,8 +3,6 @@
 from contextlib import closing
 from queue import SimpleQueue
 
-import pytest
-
 from pyraft import Server
 from pyraft.messages import AppendEntriesRequest, RpcHeader
 from pyraft.transport import GrpcTransport, TcpTransport, _health
