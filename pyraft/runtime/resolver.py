@@ -56,6 +56,13 @@ class Resolver:
         if not is_ip(host):
             self._start(host)
 
+    def prefer(self, host: str, ip: str) -> bool:
+        """Make ``ip`` the first address of ``host``, and return whether that is a change."""
+        with self._lock:
+            name = self._use(host)
+            before, name.addresses = name.addresses, tuple(dict.fromkeys((ip, *name.addresses)))
+        return before[:1] != (ip,)
+
     def resolve(self, host: str, deadline: float, *, fresh: bool = False) -> tuple[str, ...]:
         """Look ``host`` up, and return its addresses. Those that were already known keep their order.
 

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from ssl import SSLContext, SSLError
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote
 
 from .._addresses import check_dialable, split_address
@@ -25,6 +25,7 @@ from .gateway.proposals import VERSION, ProposalOutcome, describe_request
 
 if TYPE_CHECKING:
     from ..transport.base import Transport
+    from ..transport.network import NetworkTransport
     from ..transport.tls import Tls
 
 _log = logging.getLogger(__name__)
@@ -159,7 +160,6 @@ class JoinTargets:
         self._runtime = runtime
         self._addresses = addresses
         self._run_id = run_id
-        self._has_tls = tls is not None
         self._is_network = is_network
         self._resolver = Resolver(runtime)
         context = None if tls is None else partial(_tls_context, tls)
@@ -185,32 +185,25 @@ class JoinTargets:
         """Raise OSError or RaftError if a request to ``target`` would only keep this server from asking others."""
         description = target.describe(raft)
         if self.is_own(description):
-            advice = ". With TLS, list each member's own name" if self._has_tls else ""
-            raise OSError(f"the address leads to this server itself{advice}")
+            raise OSError("the address leads to this server itself")
         has_others = len(self._addresses) > 1 or len(self._targets) > 1
         if has_others and "leader" in description and not description["leader"]:
             raise OSError("it knows no leader")
 
     def _targets_at(self, address: str) -> list[_JoinTarget]:
         if not self._is_network:
-            return [self._target(address, address, None)]
+            return [self._target(address, None)]
         endpoint = Endpoint(*split_address(address, "join"))
         with suppress(TransportError):  # The request to the target reports the failure.
             look_up(self._resolver, endpoint, self._runtime.now() + _LOOKUP_SECONDS)
-        ips = [str(Endpoint(ip, endpoint.port)) for ip in self._resolver.known(endpoint.host)]
+        ips = self._resolver.known(endpoint.host)
         if len(ips) < 2:
-            return [self._target(address, address, endpoint)]
-        # The member transport verifies a certificate against the host that it dials, so TLS needs the name.
-        return [
-            self._target(
-                f"{address} ({ip})", address if self._has_tls else ip, endpoint._replace(choice=choice)
-            )
-            for choice, ip in enumerate(ips)
-        ]
+            return [self._target(address, endpoint)]
+        return [self._target(address, endpoint._replace(choice=choice), ip) for choice, ip in enumerate(ips)]
 
-    def _target(self, label: str, address: str, endpoint: Endpoint | None) -> _JoinTarget:
-        target = _JoinTarget(label, address, endpoint, self._new_transport)
-        return self._targets.setdefault((label, endpoint), target)
+    def _target(self, address: str, endpoint: Endpoint | None, ip: str = "") -> _JoinTarget:
+        target = _JoinTarget(address, ip, endpoint, self._new_transport)
+        return self._targets.setdefault((target.label, endpoint), target)
 
 
 def _tls_context(tls: Tls) -> SSLContext:
@@ -227,17 +220,19 @@ class _JoinTarget:
 
     Attributes:
         label: Names the server in messages.
-        address: The address for the member transport.
+        address: The address for the member transport, which verifies a certificate against its host.
+        ip: The IP address of this server, if the host has several.
     """
 
     def __init__(
         self,
-        label: str,
         address: str,
+        ip: str,
         endpoint: Endpoint | None,
         new_transport: Callable[[], SocketTransport],
     ) -> None:
-        self.label = label
+        self.label = f"{address} ({ip})" if ip else address
+        self.ip = ip
         self.address = address
         self._endpoint = endpoint
         self._new_transport = new_transport
@@ -267,6 +262,8 @@ class _JoinTarget:
         """
         if self.is_client_port():
             return self.request(HttpRequest("GET", "/v1/status?alone")).details
+        if self.ip:
+            cast("NetworkTransport[Any]", RaftInternals(raft).transport).prefer_ip(self.address, self.ip)
         description = unpack(raft.ask("", describe_request(), _PROBE_TIMEOUT, address=self.address).result())
         return description if isinstance(description, dict) else {}
 

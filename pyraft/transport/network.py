@@ -117,6 +117,11 @@ class NetworkTransport(Transport, Generic[C]):
                 with suppress(ConfigError):  # A Go leader can add a member with a malformed address.
                     self._resolver.refresh(split_address(server.address, "address")[0])
 
+    def prefer_ip(self, address: str, ip: str) -> None:
+        """Try ``ip`` first for later requests to ``address``. This method is internal."""
+        if self._resolver.prefer(split_address(address, "address")[0], ip):
+            self.forget(Server("", address))
+
     def forget(self, peer: Server) -> None:
         with self._lock:
             connections = self._peers.pop(peer.address, None)

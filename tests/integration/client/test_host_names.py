@@ -97,3 +97,15 @@ def test_a_joining_server_skips_itself_and_unreachable_servers(dns, server, tmp_
     join = {"name": f"db.localhost:{ports[kind]}", "text": ",".join(addresses), "list": addresses}[form]
     with Server(tmp_path / "n2", id="n2", join=join, hosts=["db.localhost"], config=config(1.0), **own):
         eventually(lambda: server.raft.status().configuration.is_voter("n2"), "the server is a voter")
+
+
+def test_a_server_with_tls_joins_through_a_name_that_leads_to_itself_first(dns, tmp_path):
+    tls = make_tls(tmp_path, "ca")
+    dns["localhost"] = lambda: [OTHER, MEMBER]
+    with running(tmp_path, 1, tls=tls) as (server,):
+        server.raft.wait_for_leader(WAIT_TIMEOUT)
+        name = f"localhost:{port_of(server.raft.status().address)}"
+        own = {"address": name.replace("localhost", OTHER), "clients": f"{MEMBER}:0"}
+        with Server(tmp_path / "n2", id="n2", join=name, tls=tls, config=config(1.0), **own):
+            # The certificate is not valid for OTHER, so the leader gets no further than this.
+            eventually(lambda: "n2" in server.raft._node.context.leadership.peers, "the request arrives")

@@ -774,7 +774,7 @@ def test_wait_for_two_futures_started_while_one_completes_waits_for_both(functio
     def make():
         one, other = RaftFuture(ThreadRuntime()), RaftFuture(ThreadRuntime())
         if looked_at_before:
-            repr(one), repr(other)  # repr() creates the lazy condition variable
+            assert one._condition is not other._condition  # this creates them
         seen, has_ended = [], threading.Event()
 
         def waits():
