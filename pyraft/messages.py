@@ -82,7 +82,8 @@ class AppendEntriesRequest(_Request):
     outcomes: bytes = b""
     """In a heartbeat, a request for digests of the outcomes of applied commands, and the known mismatches.
 
-    Members compare them to detect state machines that have diverged. Only pyraft sends this field.
+    Members compare them to detect state machines that have diverged. In a request for term 0, which is a
+    probe, the field is padding. Only pyraft sends this field.
     """
 
     @property

@@ -290,7 +290,7 @@ class Metrics:
     Attributes:
         on_entries: The tracing callback that is called after each log write and each applied batch, or None.
             ``Raft.follow_entries`` sets it.
-        log_write_began_at: The start time of a follower's log write in progress, or None.
+        log_write_began_at: The start time of the log write in progress, or None.
     """
 
     __slots__ = (

@@ -1338,10 +1338,7 @@ class Raft(Generic[_FSM_co]):
         """
         context = self._node.context
         numbers = context.metrics.as_dict()
-        leadership = context.leadership
-        write_started_at = (
-            context.metrics.log_write_began_at if leadership is None else leadership.write_started_at
-        )
+        write_started_at = context.metrics.log_write_began_at
         if write_started_at is not None:
             elapsed = self._runtime.now() - write_started_at
             numbers["log_write_latest_seconds"] = max(numbers["log_write_latest_seconds"], elapsed)

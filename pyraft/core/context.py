@@ -91,7 +91,8 @@ class NodeContext(NodeServices):
         )
         self.peers_probed_at = -inf  # When the peers were last probed; see roles/probes.py.
         self.own_probes_received = 0  # The number of this server's own probes that it has received itself.
-        self.gave_way_at = -inf  # When this server last gave up leadership; see leader/size_probe.py.
+        # When this server last gave way, and when each other leader last sent it a size probe.
+        self.failed_to_serve: dict[str, float] = {}
         self.has_duplicate_id = False  # The result of the latest duplicate ID check; see roles/probes.py.
         self.voted_at = 0.0  # When this server last voted for another server.
         self.leadership: Leadership | None = None  # Set while this server is the leader.
@@ -207,7 +208,7 @@ class NodeContext(NodeServices):
         """
         if self._compacting:
             return
-        log, leadership = self.state.log, self.leadership
+        log = self.state.log
         upto = max(
             log.last.index - self.config.trailing_logs, log.sizes.suffix_start(self.config.trailing_bytes) - 1
         )
@@ -218,17 +219,16 @@ class NodeContext(NodeServices):
             appended = 0 if self._total_at_step is None else log.sizes.total - self._total_at_step
             step = log.sizes.count_within(log.first_index, self.runtime.limits.compact_bytes + appended)
             max_entries = min(max_entries, step or max_entries)
-        if leadership is not None:
-            # A disk that stalls during compaction must also cause a failover.
-            leadership.write_started_at = self.runtime.now()
         if self.checkpoints is not None:
             self._compacting = self.checkpoints.compact_step(upto, max_entries)
         elif log.drop_prefix(upto, max_entries):
             self._compacting = True
             self.inbox.put(CompactionPending())
         self._total_at_step = log.sizes.total if self._compacting else None
-        if leadership is not None:
-            leadership.write_started_at = None
+
+    def has_failed_to_serve(self, id: str) -> bool:
+        """Return whether commands have recently waited in vain while server ``id`` was the leader. Thread-safe."""
+        return self.runtime.now() < self.failed_to_serve.get(id, -inf) + 60 * self.config.election_timeout
 
     def reserve_rpc_bytes(self, size_bytes: int, limit: int) -> bool:
         """Reserve ``size_bytes`` in the main thread's RPC backlog, and return whether they fit in ``limit``.

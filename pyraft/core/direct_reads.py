@@ -129,14 +129,14 @@ class DirectReads:
 
     def _confirming_sender(self, rpc: IncomingRpc) -> PeerReplication | None:
         """Return the sender of a ReadIndex request if the request proves as much as a response to a heartbeat."""
-        node, request = self._node, rpc.request
+        request = rpc.request
         assert isinstance(request, ReadIndexRequest)
         sender = self._leadership.peers.get(request.header.id)
         if sender is None or request.term != self._leadership.term or sender.is_foreign:
             return None
         if request.header.addr != sender.peer.address:  # A server that was replaced may still use the ID.
             return None
-        return sender if sender.may_send(node.runtime.now(), node.config.election_timeout) else None
+        return sender if sender.may_send() else None
 
     def _send_commit(self, server_id: str) -> int:
         """Have the commit index sent to a peer now, and return it."""
@@ -277,7 +277,7 @@ class DirectReads:
             and channel.is_prompt
             and not channel.is_sending
             and replication.peer.id in voters
-            and replication.may_send(now, node.config.election_timeout)
+            and replication.may_send()
         ]
         if len(usable) < needed:
             return None

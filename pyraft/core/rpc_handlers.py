@@ -174,6 +174,8 @@ def on_append_entries(
     error = check_leader_membership(node, request)
     if error is not None:
         return error
+    if not request.term and state.configuration.is_voter(request.header.id):
+        node.failed_to_serve[request.header.id] = node.runtime.now()
     # Term 0 has no leader. Probes use it, and must not affect an empty server, which is in that term.
     if request.term < state.hard_state.term or not request.term:  # Step 1.
         return _append_reply(node, success=False)

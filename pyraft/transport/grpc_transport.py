@@ -548,7 +548,9 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
 
 
 def _lane(request: Request) -> Lane:
-    if isinstance(request, AppendEntriesRequest) and request.entries:
+    if isinstance(request, AppendEntriesRequest):
         # A size probe, which has no term, must not queue behind entries, nor block the heartbeats if it is lost.
-        return Lane.BULK if request.term else Lane.APART
+        if not request.term and (request.entries or request.outcomes):
+            return Lane.APART
+        return Lane.BULK if request.entries else Lane.CONTROL
     return Lane.BULK if isinstance(request, AskRequest) else Lane.CONTROL

@@ -16,7 +16,7 @@ from pyraft.core.state.events import PeerMatched
 from pyraft.core.state.leadership import Leadership, PeerReplication
 from pyraft.core.state.node_log import NodeLog
 from pyraft.futures import IndexFuture
-from pyraft.log import Log, LogType
+from pyraft.log import Log
 from pyraft.messages import AppendEntriesResponse, RpcHeader
 from pyraft.runtime.threads import ThreadRuntime
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -367,31 +367,13 @@ def test_top_finding_10_leader_with_stalled_disk_stops_sending():
     """A hashicorp/raft leader keeps sending heartbeats, which prevents the election of a healthy server."""
     leadership = Leadership(1, 0, Config(local_id="n1"))
     session = PeerReplication(Server("n2", "n2"), leadership, 100.0, 1)
-    assert session.may_send(100.0, timeout=1.0)
+    assert session.may_send()
 
-    leadership.write_started_at = 100.0
+    leadership.silenced_turn = leadership.turn
 
-    assert session.may_send(100.9, timeout=1.0)
-    assert not session.may_send(101.0, timeout=1.0)
-    leadership.write_started_at = None
-    assert session.may_send(500.0, timeout=1.0)
-
-
-def test_top_finding_10_a_slow_write_extends_the_time_until_the_next_has_stalled():
-    node, leader = leading()
-    original = node.state.log._store.store_logs
-
-    def stall(logs):
-        node.runtime.at += node.config.election_timeout
-        original(logs)
-
-    node.state.log._store.store_logs = stall
-
-    leader._appender.append([leader._appender.next_entry(LogType.NOOP, b"")], [None])
-
-    leader._leadership.write_started_at = 100.0
-    assert leader._peers.replication("s2").may_send(102.9, timeout=1.0)
-    assert not leader._peers.replication("s2").may_send(103.1, timeout=1.0)
+    assert not session.may_send()
+    leadership.turn += 1
+    assert session.may_send()
 
 
 @patches_core

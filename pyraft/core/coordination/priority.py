@@ -34,7 +34,6 @@ class _Claim(NamedTuple):
     priority: int
     due_at: float
     renewed_at: float
-    goal: tuple[int, float]  # A commit index of the leader, and the time by which the follower must apply it.
 
 
 class LeaderPriority:
@@ -91,6 +90,7 @@ class LeaderPriority:
         node = self._node
         assert self._stopping is not None
         started_at, transfers, following_at, ignored_term = node.runtime.wall_time_ns(), 0, -inf, -1
+        committed = 0
         while not self._stopping.wait(node.config.heartbeat_timeout / 4):
             now, delay = node.runtime.now(), node.config.leader_priority_delay
             leader, term = node.state.leader, node.state.hard_state.term
@@ -100,7 +100,10 @@ class LeaderPriority:
                     transfers = 0
                 continue
             following_at = now
-            if leader is None or not node.state.is_voter or term == ignored_term or self._is_held():
+            # A server that still applies the entries of the previous round would make commands wait.
+            is_slow = node.fsm.applied_index < committed or node.has_failed_to_serve(node.id)
+            committed, is_eligible = node.state.commit_index, node.state.is_voter and not is_slow
+            if leader is None or not is_eligible or term == ignored_term or self._is_held():
                 continue
             try:
                 transfers += self._claim(
@@ -121,7 +124,7 @@ class LeaderPriority:
             "id": node.id,
             "started_at": started_at,
             "priority": node.config.leader_priority,
-            "applied": node.fsm.applied_index,
+            "applied": node.fsm.applied_index,  # Leaders before 0.5 require it.
             "delay": delay,
         }
         call = self._channel.send(leader, claim, timeout)
@@ -150,23 +153,14 @@ class LeaderPriority:
         if not is_eligible or priority <= node.config.leader_priority:
             self._claims.pop(id, None)
             return False
-        due_at, goal = now + request["delay"], (node.state.commit_index, now + node.config.election_timeout)
-        previous, has_kept_up = self._claims.get(id), False
+        due_at, previous = now + request["delay"], self._claims.get(id)
         if previous is not None and previous.run == run and previous.renewed_at >= lapsed_before:
-            has_kept_up = request["applied"] >= previous.goal[0]
-            if has_kept_up:
-                due_at = previous.due_at
-            elif now < previous.goal[1]:
-                due_at, goal = previous.due_at, previous.goal
-        self._claims[id] = _Claim(run, priority, due_at, now, goal)
+            due_at = previous.due_at
+        self._claims[id] = _Claim(run, priority, due_at, now)
         # Leave it to a better follower that is about to be due, so that leadership moves only once.
-        return (
-            has_kept_up
-            and now >= due_at
-            and not any(
-                other.priority > priority
-                and other.renewed_at >= lapsed_before
-                and other.due_at <= due_at + request["delay"]
-                for other in list(self._claims.values())
-            )
+        return now >= due_at and not any(
+            other.priority > priority
+            and other.renewed_at >= lapsed_before
+            and other.due_at <= due_at + request["delay"]
+            for other in list(self._claims.values())
         )

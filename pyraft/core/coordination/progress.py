@@ -1,4 +1,4 @@
-"""Report a server that makes no progress, and move leadership away from one that is unfit to lead.
+"""Report a server that makes no progress.
 
 This runs on a thread of its own, ``pyraft-<id>-progress``, because the main thread and the FSM thread are the
 ones that may be stuck. It counts samples instead of seconds, so a pause of the whole process is not a stall.
@@ -10,13 +10,9 @@ import os
 import re
 from collections.abc import Callable
 from itertools import dropwhile
-from math import inf
 from pathlib import Path
 
-from ...futures import RaftFuture
 from ..context import NodeContext
-from ..leader.availability import fit_members, why_unfit
-from ..state.events import TransferRequested
 
 _INTERVAL = 1.0  # seconds
 _STALL_SAMPLES = 10
@@ -34,8 +30,6 @@ class ProgressMonitor:
         self._fsm_position, self._fsm_samples = node.fsm.position, 0
         self._commit_index, self._commit_samples = 0, 0
         self._fsm_problem = self._commit_problem = ""
-        self._successors: dict[str, float] = {}  # as of the previous sample
-        self._retry_at = -inf
 
     def stop(self) -> None:
         self._stopping.set()
@@ -55,8 +49,6 @@ class ProgressMonitor:
         while not self._stopping.wait(_INTERVAL):
             self._sample_fsm(fsm_stack)
             self._sample_commit()
-            self._hand_over()
-            # Log last, because the FSM thread may be stuck in a log handler, with its lock.
             problems = self.problems()
             if len(problems) > reported:
                 self._node.log.warning("%s", "; ".join(problems))
@@ -76,9 +68,9 @@ class ProgressMonitor:
             fsm.stalled_at = position
 
     def _sample_commit(self) -> None:
-        node, state, leadership = self._node, self._node.state, self._node.leadership
+        node, state = self._node, self._node.state
         commit_index = state.commit_index
-        is_writing = leadership is not None and leadership.write_started_at is not None
+        is_writing = node.leadership is not None and node.metrics.log_write_began_at is not None
         has_work = state.log.last.index > commit_index or (is_writing and len(node.proposals) > 0)
         if commit_index != self._commit_index or not has_work:
             self._commit_samples, self._commit_index = 0, commit_index
@@ -89,34 +81,6 @@ class ProgressMonitor:
                 f"{(self._commit_samples + 1) * _INTERVAL:.0f} s. Check {advice}"
             )
             self._commit_samples += 1
-
-    def _hand_over(self) -> None:
-        node = self._node
-        previous, self._successors = self._successors, self._find_successors()
-        # If a command is slow everywhere, some member finishes it first. It must stay ahead for two samples.
-        lasting = {id: index for id, index in self._successors.items() if id in previous}
-        if not lasting or why_unfit(node, node.id) is None or node.runtime.now() < self._retry_at:
-            return
-        # A transfer that fails rejects commands for up to two election timeouts.
-        self._retry_at = node.runtime.now() + 10 * node.config.election_timeout
-        # Prefer a member that reports its progress.
-        target = max(lasting, key=lambda id: (lasting[id] < inf, lasting[id]))
-        node.inbox.put(TransferRequested(RaftFuture(node.runtime), target, None))
-
-    def _find_successors(self) -> dict[str, float]:
-        """Return the ``checked_index`` of each voter that could do better than this leader, by ID."""
-        node, leadership = self._node, self._node.leadership
-        is_suspect = self._fsm_samples >= _STALL_SAMPLES
-        if leadership is None or not (is_suspect or why_unfit(node, node.id)):
-            return {}
-        # A successor must be past the entry that blocks this server, so leadership never moves in a circle.
-        # That may be any entry of the batch, and members divide the log into batches differently.
-        needed, fit = node.fsm.batch_end if is_suspect else 0, fit_members(node)
-        return {
-            id: peer.checked_index
-            for id, peer in leadership.peers.items()
-            if id in fit and peer.checked_index >= needed and node.state.configuration.is_voter(id)
-        }
 
 
 def _application_frames(stack: str) -> str:

@@ -74,7 +74,7 @@ class Appender:
         is_transferring, is_restoring = self._transfers.is_active, self._restore.is_active
         is_rejecting = is_transferring or is_restoring
         resume_at = self._written_at + MAX_BATCH_DELAY
-        if self._leadership.write_s > _SLOW_WRITE and node.runtime.now() < resume_at:
+        if node.metrics.log_write_latest_seconds > _SLOW_WRITE and node.runtime.now() < resume_at:
             # Otherwise each acknowledgment, and each step of a read, would wait for one more slow write.
             self.batch_delay.ends_at = resume_at
             return
@@ -133,7 +133,7 @@ class Appender:
         size = node.state.log.stage(logs)
         self._unapplied.append((logs[-1].index, size))
         self._unapplied_bytes += size
-        self._leadership.write_started_at = started_at
+        node.metrics.log_write_began_at = started_at
         to_notify = [
             peer.replicator
             for peer in self._peers.by_id.values()
@@ -141,12 +141,10 @@ class Appender:
         ]
         write_started_at = node.runtime.measured()
         node.state.log.write_staged(node.state.commit_index)
-        self._leadership.write_started_at = None
         node.metrics.log_written(node.runtime.measured() - write_started_at, logs[0].index, logs[-1].index)
         for replicator in to_notify:
             replicator.notify()
         self._written_at = node.runtime.now()
-        self._leadership.write_s = self._written_at - started_at
         node.metrics.appended_entries_total += len(logs)
         node.metrics.appended_batches_total += 1
         inflight.written = logs[-1].index

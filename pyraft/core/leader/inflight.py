@@ -85,11 +85,7 @@ class InflightList:
         if commit <= state.commit_index:
             return
         before, configuration = state.commit_index, state.configurations.committed_index
-        if commit >= state.next_checksum_save:
-            # This advance persists the commit index, and that write can stall like any other.
-            self._leadership.write_started_at = self._node.runtime.now()
         state.advance_commit(commit)
-        self._leadership.write_started_at = None
         self._leadership.commit_index = commit
         self._send_to_fsm(before, commit)
         self._peers.announce_commit()

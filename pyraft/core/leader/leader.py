@@ -60,11 +60,11 @@ from ..state.node_state import RaftState
 from ..state.proposals import futures_of
 from .append import Appender, transfer_in_progress
 from .check_quorum import CheckQuorum
+from .give_way import GiveWay
 from .inflight import InflightList
 from .membership import MembershipChanges
 from .peers import Peers, record_advertised_address
 from .read_index import ReadIndexRounds
-from .size_probe import SizeProbe
 from .transfer import LeadershipTransfer
 from .user_restore import UserRestore
 
@@ -89,7 +89,7 @@ class Leader:
         # A pending step-down, which takes effect after the current event.
         self._step_down: Transition | None = None
         self._check_quorum = CheckQuorum(node, self._peers.contacts, self._peers.beat_now)
-        self._size_probe = SizeProbe(node, self._leadership)
+        self._give_way = GiveWay(node, self._leadership)
         self._duplicate_check = DuplicateIdCheck(node)
         self._inflight = InflightList(node, self._leadership, self._peers, self._reads, self._changes, self)
         self._appender = Appender(
@@ -124,6 +124,7 @@ class Leader:
         for server in node.state.configuration.servers:
             if server.id != node.id:
                 self._peers.start(server)
+        node.spawn("give-way", self._give_way.run)
         node.log.info("became leader last=%d peers=%d", node.state.log.last.index, len(self._peers.by_id))
         self._check_quorum.schedule()  # before the write, so that a slow one counts as a pause
         # Committing a no-op of this term also commits the entries left by earlier terms (§8).
@@ -135,6 +136,7 @@ class Leader:
         wake_at = self._check_quorum.check_at
         while transition is None and self._step_down is None:
             event = node.next_event(wake_at)
+            self._leadership.turn += 1
             match event:
                 case PeerMatched():
                     self._on_matched(event)
@@ -225,8 +227,7 @@ class Leader:
                 transition = Transition(RoleName.FOLLOWER)
             self._check_quorum.schedule()
             self._duplicate_check.poll()
-            batches = self._inflight.in_flight
-            self._size_probe.poll(now - batches[0].appended_at if batches else 0.0)
+            self._give_way.probe(next(iter(self._inflight.in_flight), None))
         if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:
             self._appender.append_queued()
         return transition
@@ -407,6 +408,7 @@ class Leader:
         node = self._node
         self._leadership.alive = False
         node.leadership = None
+        self._give_way.ended.set()
         for peer in self._peers.all():
             peer.stop()
             record_advertised_address(node, peer.replication.peer, peer.replication.peer.address)

@@ -72,6 +72,8 @@ class LeadershipTransfer:
         except RaftError as error:
             node.notifier.fail_one(request.future, error)
             return
+        if request.is_forced:
+            node.log.warning("giving up leadership: only small messages reach a quorum; check the MTU")
         node.log.info("transferring leadership target=%s", target.id)
         self._future, self._target, self._sent_timeout_now = request.future, target, False
         self._is_forced = request.is_forced

@@ -139,11 +139,8 @@ class UserRestore:
             event.respond(ConfigError("the restore was aborted"))
             return
         node = self._node
-        leadership = node.leadership
-        assert leadership is not None
         # Finalize the snapshot on the main thread, where this server is known to be the leader. Otherwise the
         # next startup could find a snapshot that the cluster knows nothing about.
-        leadership.write_started_at = node.runtime.now()
         try:
             event.sink.close()
             is_kept = node.snapshots.has(event.meta)
@@ -157,8 +154,6 @@ class UserRestore:
             failure = error if isinstance(error, NodeFailedError) else _finalize_error(error)
             event.respond(failure)
             raise failure from error
-        finally:
-            leadership.write_started_at = None
         if not is_kept:
             event.respond(StorageError("the snapshot store did not retain the snapshot. Nothing was changed"))
             self.finish()

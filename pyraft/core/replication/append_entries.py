@@ -78,8 +78,8 @@ class RequestBuilder:
         self.needs_snapshot = prev_term is None
         if prev_term is None:
             return None
-        if not self._replication.may_send(self._runtime.now(), leadership.config.election_timeout):
-            return None  # the local disk has stalled: stay silent so that another server is elected
+        if not self._replication.may_send():
+            return None  # the main thread is stuck: stay silent so that another server is elected
         # Cap the commit index at the last entry that this request verifies. A follower running another
         # implementation could otherwise commit stale entries of its own beyond that point.
         commit = min(commit, prev + len(logs))

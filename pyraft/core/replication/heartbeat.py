@@ -1,7 +1,7 @@
 """Heartbeats from the leader to one peer.
 
 Heartbeats run on the ``pyraft-<id>-beat-<peer>`` thread and use their own connection, so they never queue
-behind entries or disk writes. A leader whose own disk has stalled stops sending them, so that the other
+behind entries or disk writes. A leader whose main thread is stuck stops sending them, so that the other
 servers elect a new leader.
 
 Source: Raft paper §5.2; Figure 2, Rules for Servers, Leaders.
@@ -138,7 +138,7 @@ class Heartbeat:
             # Clear before sending, so that a later beat_now() call triggers another heartbeat.
             self._wakeup.clear()
             now = self._runtime.now()
-            if self._replication.may_send(now, self._config.election_timeout):
+            if self._replication.may_send():
                 self._beat()
             # The interval counts from the request, so that a round trip does not add to it.
             since = self._runtime.now() if self._failures else now

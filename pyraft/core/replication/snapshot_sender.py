@@ -120,11 +120,7 @@ class PeerSnapshotSender:
                 last_reconnect > progress.started_at
                 and silent_s > _RECONNECT_TIMEOUTS * replication.leadership.config.election_timeout
             )
-            # Tolerate a longer disk stall than usual. A sole voter remains leader while its disk stalls, and
-            # could otherwise never complete a transfer.
-            return is_transfer_lost or not replication.may_send(
-                now, _PROGRESS_TIMEOUTS * config.election_timeout
-            )
+            return is_transfer_lost or not replication.alive
 
         # A snapshot contains only committed entries, so sending it is safe even if leadership ends at this
         # moment. The transfer is aborted in that case only to avoid wasted work.

@@ -66,6 +66,7 @@ class Follower:
         self._pending_rpc = pending_rpc
         self._timeout = 0.0  # seconds, randomized
         self._timer_started_at = 0.0  # when the role was entered or the timer was last reset
+        self._deferred_until = 0.0
         self._warned = False
         self._turn: tuple[int, float] | None = None  # the term whose leader is gone, and when to campaign
         self._target_refresh = TargetRefresh(node)
@@ -85,7 +86,7 @@ class Follower:
         while True:
             if node.state.hard_state.catch_up is not None:
                 self._target_refresh.poll()
-            event = node.next_event(self._election_at())
+            event = node.next_event(max(self._election_at(), self._deferred_until))
             match event:
                 case None:
                     if self._has_timed_out() and self._may_campaign():
@@ -173,7 +174,13 @@ class Follower:
     def _has_timed_out(self) -> bool:
         # Check the deadline again: a heartbeat handled on a transport thread updates last_contact without
         # waking the main thread.
-        return self._node.runtime.now() >= self._election_at()
+        node, now, due_at = self._node, self._node.runtime.now(), self._election_at()
+        # A server that would make commands wait goes last. A small backlog ends in a moment without a leader.
+        is_slow = node.fsm.applied_index < node.state.commit_index or node.has_failed_to_serve(node.id)
+        if is_slow and not node.state.is_sole_voter and now < due_at + node.config.heartbeat_timeout / 2:
+            self._deferred_until = now + max(_FIRST_TURN * node.config.heartbeat_timeout, (now - due_at) / 8)
+            return False
+        return now >= due_at
 
     def _may_campaign(self) -> bool:
         """Forget the silent leader, and return whether this server may start an election."""

@@ -26,9 +26,9 @@ class Leadership:
         term: The term in which this leader was elected. Never changes.
         alive: False once the server has left the leader role.
         commit_index: The leader's commit index.
-        write_started_at: The start time of the log write in progress, or None. If the write takes too long,
-            the leader stops sending, so that a stalled disk causes a failover.
-        write_s: The duration of the latest log write.
+        turn: The number of events that the main thread has taken.
+        silenced_turn: A turn in which the main thread was stuck. Until it ends, the leader sends nothing, so
+            that the others elect a successor. Written by the thread of leader/give_way.py.
         commit_s: The time from append to commit of the latest committed entry.
         config: The server's settings. Replaced on reload.
         peers: The replication state of each current peer, by server ID. Replaced, never mutated.
@@ -58,9 +58,9 @@ class Leadership:
         "peers",
         "probed_at",
         "read_requested_at",
+        "silenced_turn",
         "term",
-        "write_s",
-        "write_started_at",
+        "turn",
     )
 
     def __init__(self, term: int, commit_index: int, config: Config) -> None:
@@ -69,8 +69,8 @@ class Leadership:
         self.peers: Mapping[str, PeerReplication] = {}
         self.alive = True
         self.commit_index = commit_index
-        self.write_started_at: float | None = None
-        self.write_s = self.commit_s = 0.0
+        self.turn, self.silenced_turn = 0, -1
+        self.commit_s = 0.0
         self.read_requested_at = inf
         self.probed_at = inf
         self.is_readable = False
@@ -96,7 +96,7 @@ class PeerReplication:
         in_flight_bytes: Returns the size of the entries in flight. For status reporting.
         is_foreign: Whether the peer's log belongs to another cluster. Written by the main thread.
         foreign_text: The likely cause and the advice, while ``is_foreign`` is set.
-        blocked_at: The match index at which the peer lost the latest size probe (leader/size_probe.py), or None.
+        blocked_at: The match index at which the peer lost the latest size probe (leader/give_way.py), or None.
         is_leaving: Whether the peer was removed. The leader still notifies it, but it may already be down.
         acked_index: The index that the peer last acknowledged; a rejection lowers it. A peer that reports a
             lower index has lost its log.
@@ -177,6 +177,10 @@ class PeerReplication:
         """Whether large requests to the peer are lost rather than slow."""
         return self.blocked_at == self.match_index
 
+    def is_storing(self, index: int) -> bool:
+        """Return whether the peer has yet to store ``index``. After an inline send, ``acked_index`` may lag."""
+        return self.acked_index < index and (self.in_flight > 0 or self.next_index <= index)
+
     def invalidate(self) -> None:
         """Invalidate this state, so that no further requests are sent and no responses are counted."""
         self._alive = False
@@ -194,10 +198,6 @@ class PeerReplication:
             self.contact = sent_at
         return sent_at > self.leadership.read_requested_at or sent_at > self.leadership.probed_at
 
-    def may_send(self, now: float, timeout: float) -> bool:
-        """Return False if this state was invalidated or a log write has stalled.
-
-        A write has stalled once it takes ``timeout`` seconds more than twice as long as the previous one.
-        """
-        started_at = self.leadership.write_started_at
-        return self.alive and (started_at is None or now - started_at < timeout + 2 * self.leadership.write_s)
+    def may_send(self) -> bool:
+        """Return False if this state was invalidated, or the leader gives way because its main thread is stuck."""
+        return self.alive and self.leadership.silenced_turn != self.leadership.turn

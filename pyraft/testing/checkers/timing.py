@@ -77,6 +77,7 @@ class TimingChecker:
         self._was_excused: dict[str, bool] = {}
         # Each server's latest reason to reset its election timer.
         self._timer_resets: dict[str, Instant] = {}
+        self._deferring: set[str] = set()  # The servers that have had a reason to campaign last.
         self._responses: dict[str, dict[str, Instant]] = {}  # Each peer's latest response, by leader.
         self._down: dict[str, tuple[TaskGroup, Instant]] = {}  # Servers that stopped themselves.
         self._availability = AvailabilityChecker(checker, cluster, on_violation)
@@ -236,7 +237,16 @@ class TimingChecker:
                 self.reset_election_timer(id)  # The election timer starts only once the server may campaign.
             idle = self._since(id, self._timer_resets.get(id, Instant()))
             slack = _STRICT_SLACK if self.is_strict else _SLACK
-            if idle > 2 * config.heartbeat_timeout / _SLOWEST_CLOCK + slack:
+            node = None if server.raft is None else server.raft._node.context
+            goes_last = node and (
+                node.fsm.applied_index < node.state.commit_index or id in node.failed_to_serve
+            )
+            if goes_last and idle >= config.heartbeat_timeout / 2:
+                self._deferring.add(id)
+            if (
+                idle
+                > (2.6 if id in self._deferring else 2) * config.heartbeat_timeout / _SLOWEST_CLOCK + slack
+            ):
                 self._on_violation(
                     "campaign",
                     f"{id} did not start an election after {idle:.3f} s without contact from a leader",
@@ -387,10 +397,11 @@ class StalledDiskChecker:
             return
         if write is None or not (write.logs or write.delete):
             return
-        leadership = leader.raft._node.context.leadership if leader.raft is not None else None
-        if now - since <= self._cluster.config.election_timeout + 2 * (
-            leadership.write_s if leadership else 0
-        ):
+        if leader.raft is None or leader.raft._state.is_sole_voter:
+            return
+        # A leader waits for up to 30 timeouts if its followers are slow too.
+        timeout, scheduler = self._cluster.config.election_timeout, self._cluster.scheduler
+        if min(now - since, scheduler.time - scheduler.held_until) <= 32 * timeout:
             return
         thread = leader.group, peer, request.is_heartbeat
         if self._late.get(thread) is not write:

@@ -99,13 +99,13 @@ SLOW_MEMBERS = Suite(
         ("timeouts-do-not-adapt", "core/rules/timing.py", "2 * latest_s", "0"),
         (
             "leader-gives-way-repeatedly",
-            "core/leader/size_probe.py",
-            "_HOLD_TIMEOUTS = 60",
-            "_HOLD_TIMEOUTS = 0",
+            "core/leader/give_way.py",
+            " and not node.has_failed_to_serve(id)",
+            "",
         ),
         (
             "leader-gives-way-without-successor",
-            "core/leader/size_probe.py",
+            "core/leader/give_way.py",
             "is_elected(configuration, voters)",
             "voters",
         ),
@@ -118,8 +118,8 @@ PROGRESS = Suite(
     (
         (
             "successor-hangs-on-the-same-entry",
-            "core/coordination/progress.py",
-            " and peer.checked_index >= needed",
+            "core/leader/give_way.py",
+            "at >= node.fsm.batch_end and ",
             "",
         ),
         (

@@ -77,8 +77,7 @@ MUTANTS = [
     Mutant(
         "heartbeats-continue-during-disk-stall",
         "core/state/leadership.py",
-        "        return self.alive and (started_at is None "
-        "or now - started_at < timeout + 2 * self.leadership.write_s)\n",
+        "        return self.alive and self.leadership.silenced_turn != self.leadership.turn\n",
         "        return self.alive\n",
         "a leader that cannot commit keeps the other servers from electing one that can",
     ),

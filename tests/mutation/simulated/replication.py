@@ -133,11 +133,8 @@ MUTANTS = [
         also=(
             Edit(
                 "core/replication/append_entries.py",
-                "        if not self._replication.may_send(self._runtime.now(), "
-                "leadership.config.election_timeout):\n",
-                "        may_send = self._replication.may_send(self._runtime.now(), "
-                "leadership.config.election_timeout)\n"
-                "        if self._replication.alive and not may_send:\n",
+                "        if not self._replication.may_send():\n",
+                "        if self._replication.alive and not self._replication.may_send():\n",
             ),
         ),
         threads=True,

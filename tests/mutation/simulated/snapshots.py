@@ -163,14 +163,6 @@ MUTANTS = [
         "a crash between saving a snapshot and compacting the log leaves the log uncompacted",
     ),
     Mutant(
-        "finished-compaction-treated-as-disk-stall",
-        "core/context.py",
-        "        if leadership is not None:\n            leadership.write_started_at = None\n",
-        "        if leadership is not None and self._compacting:\n"
-        "            leadership.write_started_at = None\n",
-        "an idle leader stops sending heartbeats after it takes a snapshot, and loses leadership",
-    ),
-    Mutant(
         "restore-reported-as-shutdown",
         "core/apply/fsm_runner.py",
         "        if batch.logs[-1].index <= self._restored_at:\n            self._finish_replaced(batch)\n",

@@ -200,13 +200,13 @@ def test_leadership_transfer_that_never_times_out_is_detected(cluster):
 
 @patches_core
 def test_leader_that_keeps_sending_while_its_disk_stalls_is_detected(cluster, monkeypatch):
-    monkeypatch.setattr(PeerReplication, "may_send", lambda session, now, patience: session.alive)
+    monkeypatch.setattr(PeerReplication, "may_send", lambda session: session.alive)
     leader = cluster.leader()
     cluster.slow_disk(leader, 10.0)
     leader.raft.apply(encode_command("x", ("put", "1")))
 
-    with pytest.raises(Violation, match=rf"lease: {leader.id} .* log write has been stalled for 0\.\d+ s"):
-        cluster.run(3)
+    with pytest.raises(Violation, match=rf"lease: {leader.id} .* log write has been stalled for \d\.\d+ s"):
+        cluster.run(9)
 
 
 def test_failure_to_remove_a_lost_server_is_detected(cluster, monkeypatch):

@@ -137,7 +137,7 @@ def test_the_cluster_is_not_left_to_an_unfit_voter_which_can_be_replaced(cluster
 @pytest.mark.parametrize("fault", ["state", "results"])
 def test_a_diverged_leader_hands_over_and_does_not_spread_its_state(cluster, fault):
     leader, healthy, _ = roles(cluster)
-    cluster.scheduler.hold("hand-over", lambda task: task.name.endswith("-progress"))
+    cluster.scheduler.hold("hand-over", lambda task: task.name.endswith("-give-way"))
     make_unfit(cluster, leader, fault)
     leader.raft.snapshot().result(5)
     new = cluster.add_server()
@@ -155,7 +155,7 @@ def test_a_diverged_leader_can_restore_a_backup(cluster):
     leader, healthy, _ = roles(cluster)
     snapshot = healthy.raft.snapshot()
     meta, reader = snapshot.result(5), snapshot.open()
-    cluster.scheduler.hold("hand-over", lambda task: task.name.endswith("-progress"))
+    cluster.scheduler.hold("hand-over", lambda task: task.name.endswith("-give-way"))
     make_unfit(cluster, leader, "state")
     leader.raft.restore(meta, reader).result(5)
     cluster.scheduler.unhold("hand-over")

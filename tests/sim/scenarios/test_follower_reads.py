@@ -97,7 +97,7 @@ def test_request_of_a_peer_with_a_foreign_log_needs_a_round(pair):
 
 
 def test_leader_with_a_stalled_disk_does_not_respond(pair):
-    pair.replication.leadership.write_started_at = -inf
+    pair.replication.leadership.silenced_turn = pair.replication.leadership.turn
     assert not pair.request()
 
 

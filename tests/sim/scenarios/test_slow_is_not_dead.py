@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from pyraft import Config, RaftState
@@ -215,3 +217,96 @@ def test_a_leader_on_a_narrow_link_stays(start, monkeypatch):
     )
 
     submit(cluster, cluster.leader(), LARGE).result(30)
+
+
+def test_a_leader_whose_disk_degrades_gradually_gives_way(start):
+    cluster = settled(start)
+    leader = cluster.leader()
+
+    for seconds in 0.5, 0.9, 1.6, 2.9:
+        cluster.slow_disk(leader, seconds)
+        submit(cluster, leader).exception(10)
+        cluster.run(1)
+
+    assert cluster.leader() is not leader
+
+
+@pytest.mark.parametrize("reaches_all", [True, False])
+def test_a_leader_whose_main_thread_is_stuck_anywhere_gives_way(start, monkeypatch, reaches_all):
+    cluster = settled(start)
+    leader, *followers = roles(cluster)
+    node = leader.raft._node.context
+    if not reaches_all:
+        cluster.network.block(leader.address, followers[0].address)
+        put(cluster, "x", "missing on one follower")
+        cluster.run(1.5)
+        put(cluster, "x", "also missing")
+    monkeypatch.setattr(node.log, "info", lambda *_: node.runtime.signal().wait(20))
+
+    leader.raft.leadership_transfer()
+
+    cluster.run_until(lambda: any(each.raft.state is RaftState.LEADER for each in followers), timeout=5)
+
+
+def test_a_stall_of_all_disks_keeps_the_leader(start):
+    cluster = settled(start)
+    leader = cluster.leader()
+    for server in cluster.servers.values():
+        cluster.slow_disk(server, 12)
+
+    submit(cluster, leader).result(30)
+
+
+def test_a_leader_that_has_given_way_does_so_again_at_once(start):
+    cluster = settled(start)
+    leader = cluster.leader()
+    cluster.network.drop_large(leader.address, 1400)
+
+    for _ in range(3):
+        assert submit(cluster, leader, LARGE).exception(2.5)
+        put(cluster, "y", "small")
+        cluster.run(1)
+        cluster.leader().raft.leadership_transfer(leader.id).result(5)
+
+
+def test_a_preferred_leader_that_has_given_way_makes_no_claim(start):
+    cluster = settled(start, leader_priority=1)
+    leader, *followers = roles(cluster)
+    for node in (each.raft._node.context for each in followers):
+        node.config = replace(node.config, leader_priority=0)
+    cluster.slow_disk(leader, 4, lasting=4)
+    submit(cluster, leader).exception(10)
+
+    cluster.run(40)
+    assert cluster.leader() is not leader
+    cluster.run_until(lambda: leader.raft.state is RaftState.LEADER, timeout=60)
+
+
+@pytest.mark.parametrize("slow", [1, 3])
+def test_a_leader_that_applies_slowly_gives_way_unless_all_do(start, slow):
+    cluster = settled(start)
+    leader = cluster.leader()
+    for server in roles(cluster)[:slow]:
+        server.fsm_delay = 0.5
+
+    load(cluster, leader, 0.6, 0.01)
+    cluster.run(12)
+
+    assert (cluster.leader() is leader) == (slow == 3)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("slow", [0, 1])
+def test_a_follower_with_a_backlog_campaigns_last(start, slow, is_silent):
+    cluster = settled(start)
+    leader, *followers = roles(cluster)
+    followers[slow].fsm_delay = 0.5
+    load(cluster, leader, 0.2, 0.01)
+    cluster.run(0.2)
+
+    cluster.network.conditions.reset_probability = 1.0
+    if is_silent:
+        cluster.partition([leader])
+    cluster.crash(leader)
+
+    assert cluster.leader() is followers[1 - slow]

@@ -621,7 +621,7 @@ def test_awaited_commit_is_otherwise_left_to_the_replicator(idle, obstacle):
     elif obstacle == "lag":
         replicator._progress.next = 3
     elif obstacle == "stall":
-        replicator._replication.leadership.write_started_at = -inf
+        replicator._replication.leadership.silenced_turn = 0
     replicator.expedite_commit(2 if obstacle == "later entry" else 3, inline=obstacle != "transport thread")
 
     assert not stream.sent and replicator._wakeup.is_marked

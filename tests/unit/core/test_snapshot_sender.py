@@ -46,7 +46,7 @@ def test_brief_disk_stall_does_not_abort_transfer():
     """
 
     def stall(runtime, session):
-        session.leadership.write_started_at = runtime.now()
+        session.leadership.silenced_turn = session.leadership.turn
         runtime.at += 3
 
     assert not is_aborted(stall)

@@ -321,27 +321,6 @@ def test_leader_votes_for_transfer_candidate_and_steps_down():
         assert s.raft.term == term + 1
 
 
-def test_leader_stops_heartbeats_while_checksum_write_stalls():
-    steps = SteppedLeader()
-    node, sessions = steps.node, steps.leader._leadership.peers.values()
-    state, timeout = node.state, node.config.election_timeout
-    state.next_checksum_save = state.commit_index + 1  # normally once every 65,536 entries
-    may_send = []
-    store = state._stable.set
-
-    def stall(key, value):
-        node.runtime.at += timeout
-        may_send.extend(session.may_send(node.runtime.now(), timeout) for session in sessions)
-        store(key, value)
-
-    state._stable.set = stall
-    steps.apply(b"a")
-    steps.commit()
-
-    assert may_send == [False, False]
-    assert all(session.may_send(node.runtime.now(), timeout) for session in sessions)
-
-
 # -- TimeoutNow --
 
 
