@@ -13,7 +13,6 @@ from concurrent.futures import Future
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, Generic, TypeVar, overload
 
@@ -22,6 +21,7 @@ from .config import Config, ReloadableConfig
 from .configuration import Configuration, MembershipStep, Server, check_configuration, encode_configuration
 from .core.app_rpc import MAX_APP_RPC_BYTES
 from .core.apply.disk_fsm import DiskFsm
+from .core.forwarding.admission import Admission
 from .core.forwarding.commands import Command
 from .core.leader.availability import failure_tolerance
 from .core.node import Node
@@ -446,7 +446,8 @@ class Raft(Generic[_FSM_co]):
                 so 0 always fails, and None fails only once this server has known no leader for 30 seconds.
             forward: Whether to send the command to the leader, whichever member that is. It waits out elections
                 and leadership transfers, and is sent again only if it was certainly not applied. The forwarded
-                commands of one thread that succeed are applied in order.
+                commands of one thread that succeed are applied in order. While this server's state machine has a
+                backlog, the command waits outside the log, and is sent only if its timeout can still be met.
 
         Returns:
             A future that resolves to the return value of ``FSM.apply`` on this server, or fails with the
@@ -461,8 +462,9 @@ class Raft(Generic[_FSM_co]):
             LeadershipTransferInProgressError: Through the future, during a leadership transfer.
             LeadershipLostError: Through the future, if this server lost leadership after appending the
                 command. The command may still be applied.
-            NotAppliedError: Through the future, with ``forward``, if no leader accepted the command in time, or
-                the leader runs hashicorp/raft or a version of pyraft before 0.4.
+            NotAppliedError: Through the future, with ``forward``, if no leader accepted the command in time, the
+                backlog is too long for its timeout, or the leader runs hashicorp/raft or a version of pyraft
+                before 0.4.
             OutcomeUnknownError: Through the future, with ``forward``, if the command was sent and this server did
                 not learn its outcome. These two errors replace the three about leadership.
             ResultUnavailableError: Through the future, with ``forward``, if the command was applied but this
@@ -514,8 +516,8 @@ class Raft(Generic[_FSM_co]):
         if timeout is not None:  # Like the condition above, this one saves a function call per command.
             timeout = checked_timeout(timeout)
         if forward:
-            deadline = inf if timeout is None else self._runtime.now() + timeout
-            self._node.forwarder.put(Command(data, extensions, deadline, future), may_wait=True)
+            command = Command(data, extensions, self._runtime.now(), timeout, future)
+            self._node.forwarder.put(command, may_wait=True)
             return
         state = self._state
         if state.role is not _LEADER:
@@ -1443,7 +1445,7 @@ class RaftInternals:
     @property
     def entry_seconds(self) -> float:
         """The average time that the state machine has recently taken to apply an entry."""
-        return self._context.fsm.entry_seconds
+        return self._context.fsm.apply_pace.entry_seconds
 
     def apply(self, data: bytes, extensions: bytes) -> ApplyFuture:
         """Like ``Raft.apply_log`` with a timeout of 0, but without the cost of encoding a ``Log``."""
@@ -1451,11 +1453,10 @@ class RaftInternals:
         self._raft._propose(COMMAND, data, extensions, 0.0, future)
         return future
 
-    def backlog_seconds(self) -> float:
-        """Estimate the time to apply the commands that this leader has accepted. Return 0 on other servers."""
-        raft, fsm = self._raft, self._context.fsm
-        count = len(raft._proposals) + raft._state.log.last.index - fsm.applied_index
-        return count * fsm.entry_seconds if raft._state.role is _LEADER else 0.0
+    @property
+    def admission(self) -> Admission:
+        """The admission of commands by the state machine's backlog."""
+        return self._raft._node.forwarder.admission
 
     def unreachable(self) -> Mapping[str, str]:
         """Return a description of the problem with each member that this server cannot reach, by ID."""

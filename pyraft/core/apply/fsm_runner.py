@@ -40,6 +40,7 @@ from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
 from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, OutcomeHistory, exception_outcome
+from .pace import Pace
 from .replay import RecordFile, ReplayCheck
 from .staged_restore import RestoreDecision, StagedRestore
 
@@ -48,17 +49,15 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_AVERAGED_ENTRIES, _AVERAGED_SECONDS = 64, 2.0
-"""The span of ``entry_seconds`` is the shorter of these, so that a few slow commands suffice to change it."""
-
 
 class FsmRunner:
     """The runner that applies committed entries to the FSM.
 
     Attributes:
         applied_index: The index of the last entry reflected in the FSM. Any thread may read it.
-        entry_seconds: A moving average of the time to apply one entry. It omits the commit of an on-disk state,
-            which takes as long for a small batch as for a large one.
+        pace: The time that entries take.
+        apply_pace: The same without the commit of an on-disk state, which takes as long for a small batch as for
+            a large one.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         has_changed: Whether the FSM has applied a command or restored a snapshot.
@@ -101,7 +100,8 @@ class FsmRunner:
         """
         self.applied_index = 0
         self._applied_term = 0
-        self.entry_seconds = 0.0
+        self.pace = Pace()
+        self.apply_pace = self.pace if disk is None else Pace()
         self._configuration, self._configuration_index = Configuration(), 0  # as of applied_index
         if restored is not None:
             self._set_position(restored)
@@ -506,12 +506,6 @@ class FsmRunner:
         self.outcomes.advance(self.applied_index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
 
-    def _record_duration(self, started_at: float, count: int) -> None:
-        seconds, expected = self._runtime.measured() - started_at, count * self.entry_seconds
-        weight = max(count / _AVERAGED_ENTRIES, max(seconds, expected) / _AVERAGED_SECONDS)
-        if count:
-            self.entry_seconds += min(weight, 1.0) * (seconds - expected) / count
-
     def _record_outcomes(self, last: Log) -> None:
         """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
         if not self._is_abandoned:  # another server may be using the directory by now
@@ -520,6 +514,7 @@ class FsmRunner:
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures, started_at: float) -> None:
         apply, encode = fsm.apply, self._encode_result
         last = logs[-1] if logs else None
+        measured_index = self.applied_index
         pairs = zip(logs, futures, strict=True)
         # An exception's traceback references this frame and its callers' frames, and would keep the entire
         # batch alive through their locals.
@@ -549,8 +544,11 @@ class FsmRunner:
                 self.calling = "digest"
                 self.on_marker(log)
                 self.calling = None
+            if log is last or not log.index & 63:  # before the future resolves: the response reports the pace
+                now = self._runtime.measured()
+                self.pace.record(now - started_at, log.index - measured_index)
+                started_at, measured_index = now, log.index
             if log is last:
-                self._record_duration(started_at, len(self._applying))  # The response reports it.
                 self._record_outcomes(log)
             self._applied_term = log.term
             self.applied_index = log.index
@@ -575,9 +573,9 @@ class FsmRunner:
             errors: dict[int, Exception] = {}
             started_at = self._runtime.measured()
             end = self._apply_uncommitted(logs, futures, start, results, errors)
-            self._record_duration(started_at, end - start)
             if end == start:
                 return
+            self.apply_pace.record(self._runtime.measured() - started_at, end - start)
             if disk is not None:
                 if self._is_abandoned:  # another server may be using the directory by now
                     return
@@ -586,6 +584,7 @@ class FsmRunner:
                 mark = self._fsm_log.checksum.encode_mark(LogPosition(last.term, last.index))
                 disk.commit(last.index, last.term, mark)
                 self.calling = None
+                self.pace.record(self._runtime.measured() - started_at, end - start)
             self._publish(logs, futures, start, end, results, errors)
             if disk is not None:
                 self._on_progress()

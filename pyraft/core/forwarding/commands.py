@@ -14,6 +14,7 @@ from __future__ import annotations
 import struct
 from functools import cached_property, partial
 from itertools import accumulate, pairwise
+from math import inf
 from typing import Any, NamedTuple
 
 from ...configuration import Server
@@ -23,6 +24,7 @@ from ..apply.forwarded import Placement
 from ..channel import BytesChannel
 from ..context import NodeContext
 from ..state.events import CommandsForwarded
+from .admission import OVERLOADED, Admission
 from .forwarder import Batch, Forwarder, Pending
 
 _REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of commands
@@ -30,6 +32,8 @@ _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands 
 _SIZES_BYTES = 8  # per command
 _MAX_BATCH_DELAY = 0.01  # seconds
 _FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
+_GRACE_SECONDS = 0.25
+"""The longest that a new command keeps its place against the estimate, which one slow command may have inflated."""
 _MIN_BYTES_PER_SECOND, _MAX_BYTES_PER_SECOND = 16 * 1024, 1024 * 1024
 """The range of the bandwidth that the timeout of a request assumes.
 
@@ -40,13 +44,16 @@ A lost request holds up all later ones until its timeout, so the estimate starts
 class Command(Pending):
     """A command that is waiting for its outcome."""
 
-    __slots__ = ("data", "extensions")
+    __slots__ = ("data", "extensions", "submitted_at")
     future: IndexFuture[Any]
 
-    def __init__(self, data: bytes, extensions: bytes, deadline: float, future: IndexFuture[Any]) -> None:
+    def __init__(
+        self, data: bytes, extensions: bytes, now: float, timeout: float | None, future: IndexFuture[Any]
+    ) -> None:
         self.data = data
         self.extensions = extensions
-        self.deadline = deadline
+        self.submitted_at = now
+        self.deadline = inf if timeout is None else now + timeout
         self.future = future
         self.size = len(data) + len(extensions) + _SIZES_BYTES
 
@@ -64,6 +71,8 @@ class CommandForwarder(Forwarder[Command]):
         super().__init__(node, "apply", node.config.max_proposals, node.config.max_proposal_bytes)
         self.channel = BytesChannel(node, "apply", self._receive)
         self.channel.rpc.is_inline = True
+        self.admission = Admission(node)
+        self._last_index = 0  # of the latest command that a leader appended
         self._proposals = node.proposals
         self._bandwidth: float = _MAX_BYTES_PER_SECOND
         self._number = 0  # of the latest request
@@ -115,10 +124,13 @@ class CommandForwarder(Forwarder[Command]):
         if self._unanswered is not None:
             if self._must_query:
                 self._request(leader, self._unanswered, [])
+        # Only members get the entries.
         elif (
-            self._waiting and node.state.configuration.find(node.id) is not None
-        ):  # Only members get the entries.
-            batch = self._next_batch(term, node.config.max_append_entries, node.config.max_append_bytes)
+            self._waiting
+            and node.state.configuration.find(node.id) is not None
+            and (count := self._admit(term))
+        ):
+            batch = self._next_batch(term, count, node.config.max_append_bytes)
             placement = Placement(
                 term,
                 batch.proposals,
@@ -129,6 +141,40 @@ class CommandForwarder(Forwarder[Command]):
             self._number += 1
             self._unanswered = _Request(batch, placement, node.runtime.now())
             self._request(leader, self._unanswered, batch.proposals)
+
+    def _admit(self, term: int) -> int:
+        """Return how many waiting commands to send now, after failing those among them that would be too late.
+
+        The estimate may be wrong, so a command fails before its deadline only to let a later one pass.
+        """
+        admission, waiting, now = self.admission, self._waiting, self._node.runtime.now()
+        backlog = admission.backlog(self._last_index if self._in_flight else 0)
+        sent = [len(batch.proposals) for batch in self._in_flight]
+        room = min(admission.room(backlog, sent), len(waiting), self._node.config.max_append_entries)
+        if (
+            not room
+            or now + admission.seconds_needed(backlog + room, len(waiting), inf) <= self._next_deadline
+        ):
+            return room
+        admitted: set[int] = set()
+        for position, command in enumerate(waiting, 1):
+            ahead, behind = backlog + len(admitted), len(waiting) - position
+            waited, remaining = now - command.submitted_at, command.deadline - now
+            is_new = waited < min(remaining, _GRACE_SECONDS)
+            if remaining >= admission.seconds_needed(ahead, behind, waited) or (is_new and not ahead):
+                admitted.add(command.number)
+            elif is_new:
+                break
+            if len(admitted) == room:
+                break
+        if admitted:
+            last, overloaded = max(admitted), partial(NotAppliedError, OVERLOADED)
+            self._drop_waiting(lambda c: c.number < last and c.number not in admitted, overloaded)
+        elif backlog:
+            self._back_off(term)  # Otherwise each arrival would search the whole queue.
+        else:
+            return 1  # Only a command can correct the estimate of an idle state machine.
+        return len(admitted)
 
     def _request(self, leader: Server, request: _Request, commands: list[Command]) -> None:
         """Send the commands of ``request`` or, without ``commands``, ask what has become of them."""
@@ -177,6 +223,7 @@ class CommandForwarder(Forwarder[Command]):
             self._enqueue(batch.proposals[count:])
             batch.proposals = batch.proposals[:count]
             request.placement.indexes = range(first, first + len(batch.proposals))
+            self._last_index = first + count - 1
             fsm.wake()
         else:
             fsm.forwarded.placements.pop(request.placement, None)

@@ -33,7 +33,6 @@ from ...store.codec import pack, pack_answer, pack_refusal, read_answer
 VERSION = 1
 MAX_RESPONSE_BYTES = 15 << 20
 """Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""
-_MAX_BACKLOG_SECONDS = 0.5
 _MAX_WAIT_SECONDS = 0.4
 """The wait is short because a forwarded command holds up the response to all others in its request."""
 _RETRY_SECONDS = 3.0
@@ -240,16 +239,13 @@ class PendingProposal(Pending):
 
 
 class AdmissionQueue:
-    """The proposals that stay out of the leader's log while its state machine has a backlog.
-
-    An entry cannot be withdrawn. Under lasting overload, each one would be applied after its caller has timed
-    out, and linearizable reads would wait just as long. A proposal that waits here can still be rejected.
+    """The requests of clients that wait on the leader until the core's ``Admission`` has room for them.
 
     The methods are thread-safe, but only one thread may call ``poll``.
     """
 
     def __init__(self, raft: Raft, runtime: Runtime) -> None:
-        self._backlog_seconds = RaftInternals(raft).backlog_seconds
+        self._is_full = RaftInternals(raft).admission.is_full
         self._runtime = runtime
         self._lock = runtime.lock()
         self._waiting: deque[tuple[float, Callable[[bool], None]]] = deque()
@@ -257,7 +253,7 @@ class AdmissionQueue:
 
     def has_room(self) -> bool:
         """Return whether a new command may be appended without waiting."""
-        return not self._waiting and self._backlog_seconds() < _MAX_BACKLOG_SECONDS
+        return not self._waiting and not self._is_full()
 
     def put(self, resume: Callable[[bool], None]) -> None:
         """Call ``resume`` exactly once, with whether the request is admitted. It must neither block nor raise."""
@@ -275,7 +271,7 @@ class AdmissionQueue:
                 self._is_closed = True
         while self._waiting:
             deadline, resume = self._waiting[0]
-            is_admitted = self._backlog_seconds() < _MAX_BACKLOG_SECONDS
+            is_admitted = not self._is_full()
             if not is_admitted and not is_last and self._runtime.now() < deadline:
                 return True
             resume(is_admitted)

@@ -177,7 +177,7 @@ CLIENT_AVAILABILITY = Suite(
     (
         (
             "backlog-is-unlimited",
-            "server/gateway/proposals.py",
+            "core/forwarding/admission.py",
             "_MAX_BACKLOG_SECONDS = 0.5",
             "_MAX_BACKLOG_SECONDS = 500",
         ),

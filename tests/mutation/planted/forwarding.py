@@ -113,4 +113,23 @@ FORWARDING = Suite(
     ),
 )
 
-SUITES = (FORWARDING,)
+OVERLOAD = Suite(
+    "under overload, forwarded commands use the capacity, and the excess is not applied",
+    ("tests/sim/scenarios/test_overload.py",),
+    (
+        (
+            "overload-deadlines-are-ignored",
+            "core/forwarding/commands.py",
+            "remaining >= admission.seconds_needed(ahead, behind, waited)",
+            "True",
+        ),
+        (
+            "overload-member-has-no-share",
+            "core/forwarding/admission.py",
+            "return max(share - sum(sent), 0)",
+            "return 0",
+        ),
+    ),
+)
+
+SUITES = (FORWARDING, OVERLOAD)

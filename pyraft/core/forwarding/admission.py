@@ -1,0 +1,65 @@
+"""Admission of commands to the log by the backlog of the state machine, for forwarded commands and the gateway.
+
+An entry cannot be withdrawn. Under lasting overload, each one would be applied after its caller has timed out, and
+linearizable reads would wait just as long. A command that waits outside the log can still fail as not applied.
+"""
+
+from __future__ import annotations
+
+from math import ceil
+
+from ..context import NodeContext
+
+OVERLOADED = (
+    "the cluster is overloaded: commands arrive faster than it applies them. Nothing was changed; retry later"
+)
+_MAX_BACKLOG_SECONDS = 0.5
+_MIN_BACKLOG_BATCHES = 6
+"""A batch may take as long for one entry as for many. Room for several lets the batches grow until that shows."""
+_UNMEASURED_ENTRIES = 32
+"""The backlog that is allowed before anything is known about the state machine's speed."""
+_SAFETY_FACTOR = 1.2
+
+
+class Admission:
+    """The decisions that depend on this server's backlog. Any thread may ask for them."""
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+        self._pace = node.fsm.pace
+
+    def backlog(self, last_index: int = 0) -> int:
+        """Return the number of unapplied entries, including those up to ``last_index`` that are yet to arrive."""
+        return max(last_index, self._node.state.log.last.index) - self._node.fsm.applied_index
+
+    def is_full(self) -> bool:
+        """Return whether this server leads, and a command should stay out of its proposal queue for now."""
+        seconds = (self.backlog() + len(self._node.proposals)) * self._pace.entry_seconds
+        return seconds >= _MAX_BACKLOG_SECONDS and self._node.leadership is not None
+
+    def room(self, backlog: int, sent: list[int]) -> int:
+        """Return how many commands this server may forward, given the sizes of its unapplied batches."""
+        pace, fsm, seconds = self._pace, self._node.fsm, _MAX_BACKLOG_SECONDS
+        # Others can keep the backlog high forever, so each member may always have a share of it. The shares add up
+        # to less than the whole, so they do not sustain it themselves.
+        share = max(backlog // (len(self._node.state.configuration.servers) + 1), 1)
+        if fsm.disk is not None or fsm.capabilities.batching is not None:
+            if len(sent) > 1 and len(sent) * pace.batch_seconds > max(
+                seconds / 4, share * pace.entry_seconds
+            ):
+                return 0  # Let the commands gather, because each batch has a cost of its own.
+            seconds = max(seconds, _MIN_BACKLOG_BATCHES * pace.batch_seconds)
+        limit = min(seconds / max(pace.entry_seconds, 1e-9), _UNMEASURED_ENTRIES + pace.entries)
+        if backlog < limit:
+            return ceil(limit / 2)
+        return max(share - sum(sent), 0)
+
+    def seconds_needed(self, ahead: int, behind: int, waited: float) -> float:
+        """Return the time that a command must have left, given the number of commands before and after it.
+
+        Under overload, the oldest command is always about to time out. It needs a reserve for what other members
+        send meanwhile, which wastes no capacity as long as the commands behind it can take its place. The reserve
+        grows with the seconds that the command has ``waited``, which show that the overload is real.
+        """
+        seconds = self._pace.entry_seconds
+        return _SAFETY_FACTOR * (ahead + 1) * seconds + min(behind * seconds, waited, _MAX_BACKLOG_SECONDS)
