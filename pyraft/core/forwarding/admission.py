@@ -10,9 +10,6 @@ from math import ceil
 
 from ..context import NodeContext
 
-OVERLOADED = (
-    "the cluster is overloaded: commands arrive faster than it applies them. Nothing was changed; retry later"
-)
 _MAX_BACKLOG_SECONDS = 0.5
 _MIN_BACKLOG_BATCHES = 6
 """A batch may take as long for one entry as for many. Room for several lets the batches grow until that shows."""

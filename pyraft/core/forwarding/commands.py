@@ -24,7 +24,7 @@ from ..apply.forwarded import Placement
 from ..channel import BytesChannel
 from ..context import NodeContext
 from ..state.events import CommandsForwarded
-from .admission import OVERLOADED, Admission
+from .admission import Admission
 from .forwarder import Batch, Forwarder, Pending
 
 _REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of commands
@@ -32,6 +32,7 @@ _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands 
 _SIZES_BYTES = 8  # per command
 _MAX_BATCH_DELAY = 0.01  # seconds
 _FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
+_OVERLOADED = "the cluster is overloaded: the timeout cannot be met. Nothing was changed; retry later"
 _GRACE_SECONDS = 0.25
 """The longest that a new command keeps its place against the estimate, which one slow command may have inflated."""
 _MIN_BYTES_PER_SECOND, _MAX_BYTES_PER_SECOND = 16 * 1024, 1024 * 1024
@@ -168,7 +169,7 @@ class CommandForwarder(Forwarder[Command]):
             if len(admitted) == room:
                 break
         if admitted:
-            last, overloaded = max(admitted), partial(NotAppliedError, OVERLOADED)
+            last, overloaded = max(admitted), partial(NotAppliedError, _OVERLOADED)
             self._drop_waiting(lambda c: c.number < last and c.number not in admitted, overloaded)
         elif backlog:
             self._back_off(term)  # Otherwise each arrival would search the whole queue.

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
-from ...core.forwarding.admission import OVERLOADED
 from ...errors import (
     CommandTooLargeError,
     ConfigError,
@@ -64,6 +63,9 @@ MAX_BATCH_BYTES = 1 << 20
 EXTENSION_BYTES = 64
 """The maximum number of bytes that a session adds to a command's log entry."""
 _UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
+_OVERLOADED = (
+    "the cluster is overloaded: commands arrive faster than it applies them. Nothing was changed; retry later"
+)
 
 OutcomeCallback = Callable[[ProposalOutcome], None]
 TraceCallback = Callable[[Sequence[RaftFuture[bytes]]], None] | None
@@ -218,7 +220,7 @@ class SessionHandler:
     def _resume(self, proposal: Any, done: OutcomeCallback, trace: TraceCallback, is_admitted: bool) -> None:
         try:
             if not is_admitted:
-                raise NotAppliedError(OVERLOADED)
+                raise NotAppliedError(_OVERLOADED)
             self.execute(proposal, done, trace, is_admitted)
         except Exception as failure:
             done(ProposalOutcome(classify_error(failure), str(failure)))
