@@ -71,7 +71,8 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
                 crypto/tls.
             max_pool: The maximum number of idle connections to keep per peer.
             timeout: Seconds after which a stalled connection is closed: a message is only partly received,
-                the peer accepts no data, or a pipeline's next response is overdue.
+                the peer accepts no data, or a pipeline's next response is overdue and the peer responds to
+                no heartbeat either.
 
         Raises:
             TransportError: The address cannot be bound.
@@ -235,7 +236,8 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
             response = pooled.exchange(call, data, deadline + sent_at - started_at)
             reusable = not pooled.reader.has_more
             if is_heartbeat:
-                pool.round_trip_s = self._runtime.now() - sent_at
+                pool.heartbeat_at = self._runtime.now()
+                pool.round_trip_s = pool.heartbeat_at - sent_at
             return response
         finally:
             pool.release(pooled, reusable)

@@ -12,13 +12,14 @@ class LossyProxy:
     Attributes:
         accepted: The number of connections so far.
         delay: Seconds for which the target's data is held back.
+        rate: Bytes per second that each connection carries, or 0 for no limit.
     """
 
     def __init__(self, target):
         self._sockets = [socket.create_server(("127.0.0.1", 0))]
         self.address = f"127.0.0.1:{self._sockets[0].getsockname()[1]}"
         self.accepted = self._lost = 0
-        self.delay = 0.0
+        self.delay = self.rate = 0.0
         Thread(target=self._accept, args=[target], daemon=True).start()
 
     def lose_connections(self):
@@ -43,7 +44,9 @@ class LossyProxy:
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while source.recv(1, socket.MSG_PEEK):
                 time.sleep(self.delay * is_delayed)
-                data = source.recv(1 << 20)
+                data = source.recv(4096 if self.rate else 1 << 20)
+                if self.rate:
+                    time.sleep(len(data) / self.rate)
                 if number > self._lost:
                     target.sendall(data)
             if number > self._lost:

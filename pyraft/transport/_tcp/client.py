@@ -111,6 +111,7 @@ class ConnectionPool:
         self._closed = False
         self.used_at = 0.0
         self.round_trip_s = 0.0  # The duration of the latest probe or heartbeat that got a response.
+        self.heartbeat_at = 0.0  # When the peer last responded to a heartbeat.
         self._active: set[TcpConnection] = set()
         self._idle: list[_PooledConnection] = []
         self._reserved: TcpConnection | None = None
@@ -407,7 +408,8 @@ class TcpPipeline(AppendPipeline):
                 since = (
                     max(self._sent_at[0], self._last_response_at) if self._sent_at else self._runtime.now()
                 )
-                if in_message or self._runtime.now() - since > timeout:
+                # While heartbeats succeed, the link may be narrow, and the leader's adaptive timeout applies.
+                if in_message or self._runtime.now() - max(since, self._pool.heartbeat_at) > timeout:
                     raise TimeoutError(f"no response within {timeout:g} s") from None
 
 

@@ -42,6 +42,7 @@ from pyraft.transport._tcp import server as tcp_server
 from pyraft.transport._tcp import values as tcp_values
 from tests.support.certificates import make_tls
 from tests.support.clusters import eventually
+from tests.support.lossy_proxy import LossyProxy
 from tests.support.rpcs import (
     GRANTED,
     HEADER,
@@ -518,6 +519,16 @@ def test_pipeline_to_an_unresponsive_peer_times_out(make, silent):
     assert re.search("no response within 0.2 s|connection timed out", str(events.get(timeout=30)))
     with pytest.raises(TransportError):
         pipeline.send(append(2))
+
+
+@pytest.mark.slow
+def test_pipeline_on_a_narrow_link_outlasts_the_timeout_while_heartbeats_succeed(make):
+    client, events = make(timeout=1), SimpleQueue()
+    with closing(LossyProxy(make(Answering()).local_address)) as proxy:
+        peer, proxy.rate = Server("b", proxy.address), 50_000
+        client.pipeline(peer, events.put, events.put).send(append(1, 100_000))
+        eventually(lambda: client.call(peer, AppendEntriesRequest(HEADER, 7), 10) and not events.empty())
+        assert isinstance(events.get(), AppendEntriesResponse)
 
 
 def test_pipeline_and_call_fail_when_the_peer_stops_reading(make, silent):
