@@ -31,7 +31,7 @@ from ..futures import RaftFuture
 from ..messages import ReadIndexRequest, ReadIndexResponse, Response
 from ..runtime.introspection import signature
 from ..runtime.threads import Inbox, Runtime
-from ..transport.base import IncomingRpc
+from ..transport.base import IncomingRpc, OtherClusterError
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
@@ -103,6 +103,7 @@ class ReadIndexThread:
         self._slow_check_at = inf  # When to check next for slow read functions.
         self._watched: dict[DirectReads, float] = {}  # When to check the deadline of the direct rounds.
         self._has_failed = False  # Whether the last round failed.
+        self._unconfirmed_reason = _UNCONFIRMED
         self._round_s = 0.0  # For how much of the last round the leader was known to be alive.
         self._stopping = False
 
@@ -279,6 +280,7 @@ class ReadIndexThread:
         self._node.metrics.read_round_seconds.add(self._node.runtime.measured() - started_at)
         reads, self._in_round = self._in_round, []
         self._has_failed = False
+        self._unconfirmed_reason = str(result) if isinstance(result, OtherClusterError) else _UNCONFIRMED
         if isinstance(result, int):
             reads = [read for read in reads if not read.future.done()]
             if reads:
@@ -346,8 +348,8 @@ class ReadIndexThread:
     def _expire_late(self) -> None:
         if self._node.runtime.now() < self._next_deadline:
             return  # Avoid scanning the lists: this runs for every read, and thousands may be pending.
-        self._waiting = self._expire(self._waiting, _UNCONFIRMED)
-        self._in_round = self._expire(self._in_round, _UNCONFIRMED)
+        self._waiting = self._expire(self._waiting, self._unconfirmed_reason)
+        self._in_round = self._expire(self._in_round, self._unconfirmed_reason)
         running = [read for read in self._confirmed if _started_at(read) is not None]
         if running:
             behind = [read for read in self._confirmed if _started_at(read) is None]

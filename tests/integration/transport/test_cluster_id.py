@@ -121,6 +121,14 @@ def test_rejected_command_is_forwarded_again_to_the_right_cluster(start):
     assert (ours.commit_index, theirs.commit_index) == (our_index + 1, their_index)
 
 
+def test_read_timeout_names_the_other_cluster(start):
+    ours, _ = start("ours.n1"), start("theirs.n1")
+    follower = add_follower(start, ours, "ours.n2")
+    misdirect(follower, "ours.n1", "theirs.n1")
+
+    eventually(lambda: "another cluster answers" in str(follower.read_index(timeout=0.1).exception()))
+
+
 def test_leader_at_a_wrong_address_disturbs_nobody_and_returns(start):
     ours, theirs = start("ours.n1"), start("theirs.n1")
     add_follower(start, ours, "ours.n2")
