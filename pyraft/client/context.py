@@ -142,7 +142,7 @@ class ClientContext:
         self.on_end: list[Callable[[int], None]] = []
         self.session = ClientSession(
             runtime,
-            new_transport(),
+            new_transport,
             self.endpoints,
             self.timers,
             self.ttl,

@@ -7,6 +7,7 @@ The session runs on one thread. It does all I/O through an ``HttpTransport`` and
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
@@ -24,6 +25,7 @@ from ..runtime import NotifyChannel
 from ..store.codec import pack
 from ..store.formats.session_ttl import unique_ttl
 from .http.codec import decode_fields
+from .http.connection import LivenessCheck
 from .http.endpoints import EndpointPool
 from .http.retry import AttemptTimeout, RetryPolicy, is_retryable, no_response_yet, response_error
 from .http.transport import HttpRequest, HttpResponse, HttpTransport, RequestExpiredError
@@ -47,6 +49,10 @@ _FIRST_BATCH, _BATCH_GROWTH = 16, 4
 """A burst for a custom state machine starts small, because its cost is unknown and a batch cannot be withdrawn."""
 _GRACE = 0.5
 """Seconds allowed for the response to arrive after the server's own timeout has expired."""
+_MIN_BYTES_PER_SECOND = 10_000
+"""The narrowest link for which a batch gets time to upload. Buffers and proxies hide the actual progress."""
+_UPLOAD_SHARE = 0.6
+"""The fraction of a batch's remaining time that an upload may add. The rest allows a retry on a new connection."""
 _CLOSE_TIMEOUT = 1.0
 _CLOSED_STATUSES = (200, 204, 410)  # 410 means that the session had already ended.
 _NO_HEADERS: Mapping[str, str] = {}
@@ -69,7 +75,7 @@ class ClientSession:
     def __init__(
         self,
         runtime: Runtime,
-        transport: HttpTransport,
+        new_transport: Callable[[], HttpTransport],
         endpoints: EndpointPool,
         timers: Timers,
         ttl: float,
@@ -90,7 +96,8 @@ class ClientSession:
         self.is_close_confirmed = False
         self.has_grants: Callable[[], bool] = lambda: False
         self._runtime = runtime
-        self._transport = transport
+        self._new_transport = new_transport
+        self._transport = new_transport()
         self._endpoints = endpoints
         self._ttl = ttl
         self._rng = runtime.random("client-session")
@@ -240,8 +247,28 @@ class ClientSession:
             if is_overdue and self.has_grants() and not self._is_done:
                 # A batch may take longer than the ttl to be admitted and applied, and only a success renews the
                 # grants, from the time at which it was sent.
-                self._send_batch([])
+                self._renew()
         return True
+
+    def _renew(self) -> None:
+        """Send a keepalive to one server after another, until the session is confirmed or has ended."""
+        due_at = self._keepalive_at
+        for _ in self._endpoints.all:
+            self._send_batch([])
+            if self._keepalive_at != due_at or self._is_done:
+                return
+
+    def _renew_during_upload(self, seconds: float) -> bool:
+        """Send a keepalive to the current server on a second connection, and return whether it succeeded."""
+        sent_at, endpoint = self._runtime.through_sleep(), self._retry.endpoint
+        request = HttpRequest("POST", f"/v1/sessions/{self.id}?timeout={seconds:.3f}", self._encode([]))
+        with closing(self._new_transport()) as transport, suppress(RaftError):
+            response = transport.request(endpoint, request, seconds)
+            if response.status == 200:
+                decode_fields(endpoint, response, 3)  # A proxy's own page confirms nothing.
+                self._record_alive(sent_at)
+                return True
+        return False
 
     def _open(self) -> None:
         """Open a session. If the response is lost, the orphaned session expires on its own."""
@@ -264,11 +291,9 @@ class ClientSession:
         self.path = f"/v1/sessions/{session}?ttl={ttl!r}"
         self._outbox.session = self.path
         self.id = session
-        self._record_alive(sent_at)
+        self._record_success(sent_at)
 
-    def _send_batch(self, batch: list[Command]) -> None:
-        """Send a batch of commands. An empty batch is a keepalive."""
-        sent_at, endpoint = self._runtime.through_sleep(), self._retry.endpoint
+    def _encode(self, batch: list[Command]) -> bytes:
         number = batch[0].number if batch else self._outbox.first_unanswered
         data = [self._outbox.encode(command) for command in batch]
         # The fields are the format version, the first sequence number, the lowest number that still
@@ -276,7 +301,12 @@ class ClientSession:
         # preferred forms of commands by sequence number.
         fields = [1, number, number, data, self.session_ttl]
         preferred = {command.number: command.encode_preferred() for command in batch if command.preferred}
-        body = pack([*fields, preferred] if preferred else fields)
+        return pack([*fields, preferred] if preferred else fields)
+
+    def _send_batch(self, batch: list[Command]) -> None:
+        """Send a batch of commands. An empty batch is a keepalive."""
+        sent_at, endpoint = self._runtime.through_sleep(), self._retry.endpoint
+        body = self._encode(batch)
         try:
             response = self._request_traced(
                 batch, f"/v1/sessions/{self.id}", body, lambda: not batch or self._outbox.start_attempt(batch)
@@ -297,7 +327,7 @@ class ClientSession:
         self._endpoints.record_response(endpoint, index)
         if self._outbox.side_store != "on":  # It is never disabled again, but a member may lag.
             self._outbox.side_store = response.headers.get("pyraft-store", self._outbox.side_store)
-        self._record_alive(sent_at)
+        self._record_success(sent_at)
         self._outbox.complete(batch, results, self._write_timeout.elapsed)
         # The outcome of commands without a result is unknown.
         self._outbox.finish_attempt(batch, is_not_applied=False)
@@ -329,14 +359,17 @@ class ClientSession:
 
     # ── Session state ──
 
+    def _record_success(self, sent_at: float) -> None:
+        self._retry.record_success()
+        self._outbox.last_error = ""
+        self._record_alive(sent_at)
+
     def _record_alive(self, since: float) -> None:
         """Record that a quorum confirmed the session after ``since``, the time at which the request was sent.
 
         ``since`` comes from the suspend-aware clock, because the servers' clocks keep running while this
         machine is suspended.
         """
-        self._retry.record_success()
-        self._outbox.last_error = ""
         elapsed = self._runtime.through_sleep() - since
         self.alive_until = max(self.alive_until, since + self._ttl * _CLOCK_DRIFT_FACTOR)
         self._keepalive_at = self._runtime.now() + self._ttl / _KEEPALIVES_PER_TTL - elapsed
@@ -385,7 +418,13 @@ class ClientSession:
     def _request_traced(
         self, batch: list[Command], path: str, body: bytes, should_send: Callable[[], bool]
     ) -> HttpResponse:
-        send = partial(self._request, "POST", path, body, should_send, is_keepalive=not batch)
+        upload = len(body) / _MIN_BYTES_PER_SECOND
+        if upload > _FIRST_ATTEMPT_TIMEOUT:
+            deadline = min((command.deadline for command in batch if not command.is_reported), default=-inf)
+            upload = min(upload, _UPLOAD_SHARE * (deadline - self._runtime.now()))
+        send = partial(
+            self._request, "POST", path, body, should_send, is_keepalive=not batch, upload_seconds=upload
+        )
         return send() if self._tracing is None else self._tracing.send(batch, self._retry.endpoint, send)
 
     def _request(
@@ -397,6 +436,7 @@ class ClientSession:
         headers: Mapping[str, str] = _NO_HEADERS,
         max_seconds: float = inf,
         is_keepalive: bool = False,
+        upload_seconds: float = 0.0,
     ) -> HttpResponse:
         """Send one request to the leader, or to the next server if the leader is unknown."""
         attempt = self._keepalive_timeout if is_keepalive else self._write_timeout
@@ -415,6 +455,12 @@ class ClientSession:
             wants_receipt=True,
             is_probe=is_keepalive,
         )
+        if upload_seconds > _FIRST_ATTEMPT_TIMEOUT:
+            # With the intervals before and after it, one unanswered keepalive uses up the usual timeout.
+            limit = seconds + _GRACE
+            request.liveness = LivenessCheck(
+                lambda _: self._renew_during_upload(0.7 * limit), limit, upload_seconds
+            )
         endpoint = self._retry.endpoint
         self._outbox.last_error = self._outbox.last_error or no_response_yet(endpoint)
         try:

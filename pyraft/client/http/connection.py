@@ -52,10 +52,17 @@ class LivenessCheck(NamedTuple):
     Attributes:
         probe: Returns whether the server responds on another connection within the given seconds.
         seconds: How long the server may neither send data nor respond to a probe.
+        extra_seconds: How long a request may exceed its timeout while the server passes this check.
     """
 
     probe: Callable[[float], bool]
     seconds: float
+    extra_seconds: float = 0.0
+
+    @property
+    def interval(self) -> float:
+        """The seconds between probes. It takes several, because a load balancer may send one to a paused server."""
+        return self.seconds / 6
 
 
 def encode_head(method: str, target: str, host: str, headers: Mapping[str, str], length: int) -> bytes:
@@ -85,7 +92,7 @@ class Connection:
     Attributes:
         deadline: The time at which all operations time out.
         idle_timeout: If set, each socket call may take this many seconds, whatever the deadline.
-        liveness: If set, a receive times out earlier if the server fails this check.
+        liveness: If set, an operation times out earlier if the server fails this check.
         will_close: Whether the server closes the connection after the current response.
         is_interrupted: Whether ``interrupt`` was called.
     """
@@ -108,8 +115,15 @@ class Connection:
     def send(self, data: bytes) -> None:
         """Send all of ``data``."""
         self._awaits_head = True
+        liveness, responded = self.liveness, self._now()
         sent = self._call(self._sock.send, data)
         while sent < len(data):
+            # The probes may renew a session, so a steady upload needs them too.
+            if liveness is not None and self._now() - responded >= liveness.interval:
+                if liveness.probe(liveness.interval):
+                    responded = self._now()
+                elif self._now() - responded >= liveness.seconds:
+                    raise TimeoutError("timed out")
             sent += self._call(self._sock.send, memoryview(data)[sent:])
 
     def read_head(self, method: str) -> tuple[int, dict[str, str]]:
@@ -248,15 +262,14 @@ class Connection:
 
     def _receive(self) -> bool:
         """Append the next bytes to the buffer, and return False if the server has closed the connection."""
-        if self.liveness is None:
-            data = self._call(self._sock.recv, _RECEIVE_BYTES)
-        else:
-            data = self._receive_while_alive(self.liveness)
+        data = self._call(self._sock.recv, _RECEIVE_BYTES)
         self._buffer += data
         return bool(data)
 
     def _call(self, operation: Callable[[Any], T], argument: object) -> T:
         """Call a blocking method of the socket within the deadline or the idle timeout."""
+        if self.liveness is not None:
+            return self._call_while_alive(operation, argument, self.liveness)
         now = self._now()
         deadline = now + self.idle_timeout if self.idle_timeout else self.deadline
         while (remaining := deadline - now) > 0:
@@ -271,16 +284,17 @@ class Connection:
             now = self._now()
         raise TimeoutError("timed out")
 
-    def _receive_while_alive(self, liveness: LivenessCheck) -> bytes:
-        """Wait for data within the deadline or the idle timeout, for as long as the server responds to probes."""
+    def _call_while_alive(
+        self, operation: Callable[[Any], T], argument: object, liveness: LivenessCheck
+    ) -> T:
+        """Like ``_call``, but wait only for as long as the server responds to probes."""
         responded = self._now()
         deadline = responded + self.idle_timeout if self.idle_timeout else self.deadline
-        # Probe several times, because a load balancer may send one probe to another server that is paused.
-        interval = min(liveness.seconds / 6, max(deadline - responded, 0.001))
+        interval = min(liveness.interval, max(deadline - responded, 0.001))
         self._set_timeout(interval)
         while True:
             try:
-                return self._sock.recv(_RECEIVE_BYTES)
+                return operation(argument)
             except TimeoutError:
                 if self._now() >= min(deadline, responded + liveness.seconds):
                     raise

@@ -39,6 +39,8 @@ _LOOKUP_SECONDS = 0.25
 _PROOF_SECONDS = 1.0
 """Seconds for which a response proves that its connection works."""
 _MIN_PROBE_SECONDS, _PROBE_ROUND_TRIPS = 0.5, 3
+_BEYOND_PROXY_SECONDS = 0.4
+"""Seconds by which a round trip may exceed the time to connect, because a nearby proxy may accept the connection."""
 _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 """HTTP cannot probe a connection that awaits a slow response, so the kernel does. The times are in seconds."""
 _KEEPALIVE_GRACE = 2.0
@@ -218,7 +220,7 @@ class SocketTransport(HttpTransport):
         self._host = ""  # The Host header for ``_endpoint``.
         self._connection: Connection | None = None
         self._responded_at = -inf  # On the suspend-aware clock, because a NAT's timers run during suspend.
-        self._round_trip = inf  # The seconds that the connection's fastest exchange took.
+        self._round_trip = inf  # In seconds, and at most as long as the connection's fastest exchange.
         self._stream_start_seconds = _STREAM_START_SECONDS
         self._is_closed = False
         self._is_busy = False
@@ -378,6 +380,8 @@ class SocketTransport(HttpTransport):
         ):
             connection = self._open(endpoint, deadline)
         connection.liveness = request.liveness
+        if request.liveness is not None:
+            connection.deadline += request.liveness.extra_seconds
         if not request.should_send():
             raise RequestExpiredError("the deadline passed before the request was sent")
         return self._exchange(endpoint, connection, request, nonce)
@@ -452,14 +456,17 @@ class SocketTransport(HttpTransport):
 
     def _connect(self, endpoint: Endpoint, ips: tuple[str, ...], deadline: float) -> Connection:
         self._disconnect()
-        seconds = min(deadline - self._runtime.now(), self._connect_seconds)
+        started = self._runtime.now()
+        seconds = min(deadline - started, self._connect_seconds)
         try:
             self._host = _host_header(endpoint)
             sock = _open_socket(endpoint, ips, max(seconds, 0.001), self._context)
         except (OSError, ValueError) as error:  # ValueError means that the host name is invalid.
             raise NotDeliveredError(f"failed to connect to {endpoint}: {describe_error(error)}") from error
         connection = Connection(sock, self._runtime.now)
-        connection.deadline, self._round_trip = deadline, inf
+        connection.deadline = deadline
+        # The exchanges alone would overstate the round trip if all of them waited for the cluster.
+        self._round_trip = self._runtime.now() - started + _BEYOND_PROXY_SECONDS
         if patching_library(type(sock)) is not None:
             _green_connections.add(connection)
         self._connection, self._endpoint = connection, endpoint
@@ -474,8 +481,10 @@ class SocketTransport(HttpTransport):
         Any status counts as a response. Without a response, one of ``_CONNECTION_ERRORS`` is raised.
         """
         connection.deadline, connection.liveness = deadline, None
+        started = self._runtime.now()
         connection.send(encode_head("GET", "/v1/health", self._host, self._headers, 0))
         connection.read_head("GET")
+        self._round_trip = min(self._round_trip, self._runtime.now() - started)
         connection.read_body(_MAX_RESPONSE_BYTES)
         return not connection.will_close and not connection.is_stale()
 

@@ -59,6 +59,18 @@ def test_a_slow_connection_is_kept_and_a_busy_one_is_not_probed(slow):
         assert [*connections] == [[WRITE, PROBE, WRITE, WRITE]]
 
 
+@pytest.mark.slow
+def test_a_slow_first_response_does_not_make_the_probe_as_patient():
+    def responds(paths):
+        time.sleep(next(delays, 0))
+        return True
+
+    delays = iter([1.2, 3.0])
+    with connected(responds) as (write, connections, _):
+        write(idle=60)
+        assert [*connections] == [[WRITE, PROBE], [WRITE]]
+
+
 def test_an_interrupt_during_the_probe_cancels_the_request():
     with connected(lambda paths: len(paths) == 1 or transport.interrupt()) as (write, connections, transport):
         with pytest.raises(NotDeliveredError):

@@ -27,8 +27,8 @@ MUTANTS = [
     Mutant(
         "duration-new-session-counted-from-response",
         "client/session.py",
-        "        self.id = session\n        self._record_alive(sent_at)",
-        "        self.id = session\n        self._record_alive(self._runtime.through_sleep())",
+        "        self.id = session\n        self._record_success(sent_at)",
+        "        self.id = session\n        self._record_success(self._runtime.through_sleep())",
         "the TTL of a new session starts before the client learns its ID",
         workload="service",
     ),
