@@ -30,7 +30,9 @@ def main(arguments: list[str]) -> int:
     """Run the selected mutants and print a line for each. Return 0 if all are caught."""
     parser = argparse.ArgumentParser(prog="tests.mutation.planted", description=__doc__)
     parser.add_argument("names", nargs="*", help="run only mutants whose name contains one of these")
-    names = parser.parse_args(arguments).names
+    parser.add_argument("--seconds-each", type=float, default=TIMEOUT, help="time limit per mutant")
+    options = parser.parse_args(arguments)
+    names = options.names
     chosen = [
         (mutant, suite.tests)
         for suite in SUITES
@@ -46,7 +48,7 @@ def main(arguments: list[str]) -> int:
         # Run the tests that caught the previous mutants first, because neighboring mutants tend to break the
         # same behavior.
         try:
-            caught_by = find_failing_test(mutant, (*reversed(finders[tests]), *tests))
+            caught_by = find_failing_test(mutant, (*reversed(finders[tests]), *tests), options.seconds_each)
         except BrokenMutantError as error:
             print(f"{mutant.name}: BROKEN: {error}", flush=True)
             broken.append(mutant.name)
@@ -60,7 +62,7 @@ def main(arguments: list[str]) -> int:
     return 1 if survivors or broken else 0
 
 
-def find_failing_test(mutant: Mutant, tests: tuple[str, ...]) -> str:
+def find_failing_test(mutant: Mutant, tests: tuple[str, ...], seconds: float = TIMEOUT) -> str:
     """Return the test that catches ``mutant`` in a copy of the project, or "" if none does.
 
     Raises:
@@ -72,11 +74,11 @@ def find_failing_test(mutant: Mutant, tests: tuple[str, ...]) -> str:
         shutil.copytree(PROJECT / "tests", home / "tests")
         for name in ("setup.cfg", "pyproject.toml"):
             shutil.copy(PROJECT / name, home / name)
-        command = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *tests]
+        command = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "--tb=short", *tests]
         environment = {**os.environ, "PYTHONPATH": folder}
         try:
             done = subprocess.run(
-                command, cwd=home, env=environment, capture_output=True, text=True, timeout=TIMEOUT
+                command, cwd=home, env=environment, capture_output=True, text=True, timeout=seconds
             )
         except subprocess.TimeoutExpired:
             return _TIMED_OUT
