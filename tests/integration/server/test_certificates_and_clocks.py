@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.support.certificates import make_tls, sign
@@ -51,9 +53,10 @@ def test_status_reports_an_expired_certificate_and_then_clock_skew(tmp_path):
         )
         # n3 keeps reporting each peer as unreachable until it has reconnected to that peer.
         eventually(
-            lambda: "certificate" not in status().replace("certificate validation", ""),
-            "no certificate problem is reported",
+            lambda: "certificate" not in re.sub("certificate validation|.*is not yet valid.*", "", status()),
+            "no other certificate problem is reported",
         )
+        assert "is not yet valid. Check its start date and the clock" in status()
         pyraft("put", "colour", "red", *tls, str(tmp_path / "cert.pem"), servers=servers)
     finally:
         for server in servers:

@@ -126,6 +126,7 @@ def test_leader_of_another_cluster_is_rejected_with_a_reason(cluster, non_member
     server = cluster.members["n1"]
     peer = Server("n1", server.address)
     header = RpcHeader("of-another-cluster", "10.0.0.9:7000")
+    server.raft.barrier().result(30)  # A new leader appends its no-op after it has published its role.
     last = server.raft.last_index
 
     for _ in range(2):
