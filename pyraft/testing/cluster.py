@@ -81,6 +81,8 @@ class SimCluster(BaseCluster):
             a restart.
     """
 
+    _is_short = False  # Whether ``check`` omits the checks that add load and further failures.
+
     def __init__(
         self,
         servers: int = 5,
@@ -257,13 +259,18 @@ class SimCluster(BaseCluster):
     def _run_final_checks(self, checks: FinalChecks, liveness: float) -> None:
         self.stop_faults()
         checks.check_liveness(liveness)
-        if self.clients:
+        if self.clients and not self._is_short:
             self.run(_SETTLE_SECONDS)
         self.stop_clients()
         self.run_until(lambda: all(task.ended for task in self.askers), liveness)
         checks.check_equal_states(liveness)
         checks.check_quiescence()
         checks.check_reads()
+        if self._is_short:
+            self.checker.futures.check_all()
+            self.check_history()
+            checks.check_shutdown(under_load=False)
+            return
         limits = self.limits
         # Small limits legitimately increase latency, so measure it with the defaults.
         self.use_limits(Limits())

@@ -32,9 +32,11 @@ from ..fsm import FSM
 from ..runtime.limits import Limits
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
+from .faults.aimed import Ambush
 from .faults.base import Fault
 from .faults.corner_cases import CrashAtPoint
 from .faults.episodes import Episodes
+from .faults.lasting import Lasting
 from .faults.lease import DriftingLease
 from .faults.process import Crash
 from .faults.profiles import (
@@ -65,7 +67,11 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 
 _VERSION = 1
 _MAX_SERVERS = 25
-_EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
+LONG_PROBABILITY = 0.004  # A long seed takes as much CPU time as a hundred short ones.
+_LASTING_PROBABILITY = 0.15  # of the short seeds
+_EXCERPT_PROBABILITY = 0.04  # that a short seed is the beginning of a long one
+_EXCERPT_SECONDS = 2.0
+_EPISODE_PROBABILITY = 0.25  # the probability that a long seed runs episodes instead of other faults
 _FORWARD_PROBABILITY = 0.3  # of the seeds of the other workloads than the service
 _JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
 _BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
@@ -162,6 +168,7 @@ class Scenario:
             is like "core", with ``Sessions(OnDiskKvFsm())`` as the default state machine. "releases"
             deploys three releases of a ``Replicated`` class or, for an odd seed, of a ``SqliteFSM``.
         beside: For the service workload, "memory" or "disk" runs the store beside a ``KvFsm`` that is kept there.
+        short: Whether to omit the final checks that add load and further failures.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -182,6 +189,7 @@ class Scenario:
     limits: dict[str, int] = field(default_factory=dict)
     workload: str = "core"
     beside: str = ""
+    short: bool = False
 
     def __post_init__(self) -> None:
         if not _is_integer(self.seed):
@@ -193,6 +201,8 @@ class Scenario:
             raise ConfigError(f"fsm must be a string such as 'module:Class', got {self.fsm!r}")
         if not isinstance(self.note, str):
             raise ConfigError(f"note must be a string, got {self.note!r}")
+        if not isinstance(self.short, bool):
+            raise ConfigError(f"short must be true or false, got {self.short!r}")
         for first, end in self.calm:
             _check_count("calm: from", first, 0, None)
             _check_count("calm: to", end, first, None)
@@ -380,22 +390,73 @@ def draw_scenario(
     seconds: float = 30.0,
     episodes: float = _EPISODE_PROBABILITY,
     workload: str = "core",
+    long: float = LONG_PROBABILITY,
 ) -> Scenario:
     """Derive a scenario from a seed: the cluster size, settings, faults, clients and scheduling policy.
 
     Args:
         seed: The seed to draw from.
         servers: The number of servers. By default, the seed chooses 3 or 5.
-        seconds: The virtual seconds to run with faults.
-        episodes: The probability that the scenario runs episodes (short, scripted failure sequences) instead
+        seconds: The virtual seconds to run with faults. A short scenario may use fewer.
+        episodes: The probability that a long scenario runs episodes (short, scripted failure sequences) instead
             of other faults. The service and releases workloads have no episodes.
         workload: "core", "service", "on-disk" or "releases", as in ``Scenario``.
+        long: The probability of a long scenario, with steady load, faults at random times and all final checks.
+            A short one aims its faults at a few requests. The releases workload is always long.
 
     Raises:
         ConfigError: If an argument is invalid.
     """
     if not _is_integer(seed):
         raise ConfigError(f"seed must be an integer, got {seed!r}")
+    check_probability("long", long)
+    scenario = _draw_long(seed, servers, seconds, episodes, workload)
+    if workload == "releases" or is_long(seed, long):
+        return scenario
+    return _shortened(scenario, servers)
+
+
+def is_long(seed: int, probability: float) -> bool:
+    """Return whether ``seed`` draws long scenarios. This function is internal."""
+    return Random(f"scenario/{seed}/long").random() < probability
+
+
+def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
+    """Return a short scenario with the limits and the scheduling policy of ``scenario``."""
+    rng, is_service = Random(f"scenario/{scenario.seed}/short"), scenario.workload == "service"
+    drawn_servers, roll = rng.choice([3, 3, 3, 3, 4, 5, 5]), rng.random()
+    scenario = replace(scenario, servers=servers or drawn_servers, preempt_lines=0.0, short=True)
+    if roll < (0.4 if is_service else _EXCERPT_PROBABILITY):
+        return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.6)
+    config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
+    if roll > 1 - _LASTING_PROBABILITY and not is_service:
+        faults = (FaultSpec(Lasting.name, 0.01, 1.0, only=(0,)),)
+        seconds = min(scenario.seconds, 1.0)
+        return replace(
+            scenario, seconds=seconds, config=config, limits={}, faults=faults, clients=(ClientSpec(2.0),)
+        )
+    timeout = rng.choice([0.1, 0.3, 0.3, 1.0])
+    config |= {
+        "heartbeat_timeout": timeout,
+        "election_timeout": timeout,
+        "leader_lease_timeout": timeout * rng.choice([0.5, 1, 1]),
+        "snapshot_interval": rng.choice([timeout, 120.0, 120.0]),
+        "trailing_logs": rng.choice([0, 0, 0, 2]),
+        "catch_up_rounds": rng.choice([0, 10]),
+        "shutdown_on_remove": rng.random() < 0.5,
+    }
+    client = ClientSpec(0.5 / timeout, keys=2, forward=rng.random() < 0.5)
+    return replace(
+        scenario,
+        seconds=min(scenario.seconds, 1.0 if is_service else 12 * timeout),
+        config=scenario.config | config,
+        clients=scenario.clients if is_service else (client,),
+        faults=(FaultSpec(Ambush.name, timeout / 4, 0.001),),
+        preempt_lines=0.03 if rng.random() < 0.03 and not is_service else 0.0,
+    )
+
+
+def _draw_long(seed: int, servers: int | None, seconds: float, episodes: float, workload: str) -> Scenario:
     rng = Random(f"scenario/{seed}")
     drawn_servers = rng.choice([3, 3, 3, 5] if workload == "releases" else [3, 5])
     timeout = rng.choice([0.1, 0.3, 1.0])
@@ -673,6 +734,7 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
         recorder=recorder,
         limits=scenario.make_limits(),
     )
+    cluster._is_short = scenario.short
     failure: Exception | None = None
     try:
         for client in scenario.clients:

@@ -9,6 +9,7 @@ checks the following:
 - I8: State is durable before a server reports it.
 - I9: The entries in a request are consecutive.
 - I10: A server uses the latest configuration in its log.
+- I13: No server votes while the leader relies on its lease grant.
 - "limit": A request with several entries stays within ``max_append_bytes``.
 - "office": No server disrupts a healthy leader, here by obeying a TimeoutNow request from an earlier term.
 """
@@ -38,6 +39,7 @@ from ..sim.server import SimServer
 from .coverage import CoverageObserver
 from .disk import DiskChecker
 from .election import CandidacyChecker, VoteChecker, VoteResponseLog
+from .futures import leader_term
 from .membership import ForeignLogChecker
 from .state import ClusterView, Observations, ObservedCluster, ObservedServer
 from .timing import TimingChecker
@@ -94,6 +96,7 @@ class MessageChecker:
                     f"{server.id} requested votes in term {request.term}, but its durable state is {hard_state}",
                 )
             self._checker.candidacies.check_request(server.id, request)
+            self._check_lease_grant(server.id, request)
         self._checker.coverage_observer.request_sent(src, dst, seen, request)
         peer = self._cluster.servers.get(dst.split(":")[0])
         if peer is not None:  # An operator may have configured a wrong address.
@@ -101,6 +104,23 @@ class MessageChecker:
             if isinstance(request, AppendEntriesRequest):
                 self._check_match(server, peer.id, request)
         self._checker.timing.tick()
+
+    def _check_lease_grant(self, voter: str, request: RequestVoteRequest) -> None:
+        """Check that the latest leader does not count on a lease grant of a server that votes to replace it."""
+        term, seen = self._observed.last_term, self._observed.seen(voter)
+        leader = self._cluster.servers.get(self._observed.leaders.get(term, ""))
+        if leader is None or request.term <= term or leader_term(leader) != term:
+            return
+        replication = leader.sessions.get(voter)
+        if replication is None or len(seen.former_disk.logs) > 1:  # A grant is lost with the disk.
+            return
+        remaining = replication.lease_granted_until - leader.clock.read() - leader.clock.slept
+        if remaining > 0 and not leader.raft._node.context.leadership.is_lease_revoked:
+            self._on_violation(
+                "I13",
+                f"{voter} voted for {request.header.id}, but {leader.id} relies on its lease grant for "
+                f"another {remaining:.3f} s",
+            )
 
     def _check_match(self, server: SimServer, peer: str, request: AppendEntriesRequest) -> None:
         """Check that the entry at a peer's match index is, or was, on that peer's disk."""
@@ -181,6 +201,8 @@ class MessageChecker:
                     f"{server.id} granted {candidate} a vote in term {request.term}, but its durable state "
                     f"is {hard_state}",
                 )
+            if response.granted:
+                self._check_lease_grant(server.id, request)
             if response.granted and seen.role is RaftState.LEADER and seen.last_led_term >= request.term:
                 self._on_violation(
                     "I8",

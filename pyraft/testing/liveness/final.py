@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from ...core.rules.bootstrap import is_caught_up
@@ -16,6 +17,7 @@ from ...core.rules.election import LogPosition, predates_catch_up
 from ...core.state.node_state import RaftState
 from ...errors import CommandTooLargeError, EnqueueTimeoutError, RaftError
 from ...log import Log
+from ...transport._snapshot_stream import DEAD_SECONDS
 from ..checkers.futures import ApiCallKind
 from ..harness.cluster import BaseCluster
 from ..harness.on_disk import comparable_state
@@ -32,6 +34,7 @@ _READ_TIMEOUT = 10.0  # Virtual seconds, on a healthy cluster.
 # Virtual seconds. A log may have thousands of entries that are compacted one at a time.
 _QUIESCENCE_TIMEOUT = 10.0
 _POLL_INTERVAL = 0.02
+_IDLE_ELECTIONS = 20  # Election timeouts that an idle cluster gets in addition, to recover from faults.
 _BARRIER_TIMEOUT = 3.0
 _MINIMAL_LIMITS: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "max_uncommitted_entries": 1}
 
@@ -73,6 +76,28 @@ class FinalChecks:
             "I14",
             f"no new command succeeded within {timeout:g} s after the faults ended\n{cluster.describe()}",
         )
+
+    def check_idle(self) -> SimServer:
+        """Check that the members catch up and resolve every future without further requests. Return the leader.
+
+        Raises:
+            Violation: If they do not.
+        """
+        cluster = self._cluster
+        timeout = _QUIESCENCE_TIMEOUT + _IDLE_ELECTIONS * cluster.config.election_timeout
+        deadline, grace = cluster.now + timeout, 0.0
+        while True:
+            cluster.scheduler.sleep(cluster.config.heartbeat_timeout / 5)
+            problem: str | None = "not every member has caught up with a leader"
+            if self._all_caught_up() and (leader := cluster.current_leader()) is not None:
+                members = self._checker.voter_sets.member_servers()
+                problem = next(chain.from_iterable(map(self._quiescence.pending_calls, members)), None)
+                if problem is None:
+                    return leader
+            if cluster.network.has_dead_snapshots:
+                grace = DEAD_SECONDS
+            if cluster.now > deadline + grace:
+                raise Violation("rest", f"the faults have ended and the cluster is idle, but {problem}")
 
     def check_latency(self) -> None:
         """Check that requests to a healthy cluster complete within a few round trips."""
@@ -152,14 +177,15 @@ class FinalChecks:
         """Check that leadership is stable and can be transferred. This may remove servers from the cluster."""
         self._leadership.check()
 
-    def check_shutdown(self) -> None:
+    def check_shutdown(self, under_load: bool = True) -> None:
         """Check that every server shuts down on request and leaves no threads or pending futures.
 
         Raises:
             Violation: If a server leaves any, or had stopped itself without a valid reason.
         """
         cluster = self._cluster
-        self._latency.check_shutdown_under_load()
+        if under_load:
+            self._latency.check_shutdown_under_load()
         for server in cluster.servers.values():
             if server.raft is None or not server.is_up:
                 continue

@@ -31,8 +31,8 @@ _REPORT_SECONDS = 15.0  # The time within which a stall must be reported, whatev
 _ELECTIONS = 5  # Election timeouts allowed for replacing a stalled leader after that.
 _WRITE_SECONDS = 5.0
 _LINK_DELAY = 0.2  # Heartbeat timeouts in each direction.
-_SLOW_SECONDS = 1.2  # For each disk commit or command. It exceeds the default timeouts.
-_MAX_MESSAGE_BYTES = 1400
+SLOW_SECONDS = 1.2  # For each disk commit or command. It exceeds the default timeouts.
+MAX_MESSAGE_BYTES = 1400
 _POLL_INTERVAL = 0.5
 
 
@@ -45,6 +45,28 @@ class LastingFault(StrEnum):
     HUNG_DISK = "a hung disk"
     HUNG_FSM = "a hung state machine"
     LARGE_MESSAGES_LOST = "loss of large messages"
+
+
+SLOW_FAULTS = (LastingFault.SLOW_LINKS, LastingFault.SLOW_DISK, LastingFault.SLOW_FSM)
+
+
+def patience_of(config: Config) -> float:
+    """Return the seconds within which a stalled leader must be replaced."""
+    return _REPORT_SECONDS + _ELECTIONS * config.election_timeout
+
+
+def inject(cluster: BaseCluster, fault: LastingFault, server: SimServer, seconds: float) -> None:
+    """Inject the fault on one server. A disk commit or a command that it affects takes ``seconds``."""
+    if fault is LastingFault.SLOW_LINKS:
+        for other in cluster.checker.voter_sets.member_servers():
+            for src, dst in permutations([server.address, other.address]):
+                cluster.network.slow(src, dst, _LINK_DELAY * cluster.config.heartbeat_timeout)
+    elif fault in (LastingFault.SLOW_DISK, LastingFault.HUNG_DISK):
+        cluster.slow_disk(server, seconds)
+    elif fault is LastingFault.LARGE_MESSAGES_LOST:
+        cluster.network.drop_large(server.address, MAX_MESSAGE_BYTES)
+    else:
+        server.fsm_delay = seconds
 
 
 class LastingFaultCheck:
@@ -86,13 +108,13 @@ class LastingFaultCheck:
             Violation: If writes stop or leadership moves without need, or if the status is wrong.
         """
         cluster, leader = self._cluster, self._cluster.leader()
-        patience = _REPORT_SECONDS + _ELECTIONS * cluster.config.election_timeout
-        is_slow = fault in (LastingFault.SLOW_LINKS, LastingFault.SLOW_DISK, LastingFault.SLOW_FSM)
+        patience = patience_of(cluster.config)
+        is_slow = fault in SLOW_FAULTS
         self._situation = f"with {fault} on {'every member' if on_all else f'the leader {leader.id}'}"
         cluster.scheduler.record("lasting fault", self._situation)
         hang = 2 * patience + _WRITE_SECONDS  # It must outlast the observation, or a second hang would start.
         for server in self._members() if on_all else [leader]:
-            self._inject(fault, server, _SLOW_SECONDS if is_slow else hang)
+            inject(cluster, fault, server, SLOW_SECONDS if is_slow else hang)
         elections = self._allowed_elections(fault, on_all)
         # Slowness alone must not interrupt writes for as long as it takes to detect a stall.
         max_gap = patience - _REPORT_SECONDS + _WRITE_SECONDS if is_slow else patience
@@ -108,20 +130,6 @@ class LastingFaultCheck:
         cluster.revive_all()
         self._await("I14", "no write succeeded after the fault ended", 2 * patience, self._write)
         self._await("health", "health was not reported after the fault ended", patience, self._is_healthy)
-
-    def _inject(self, fault: LastingFault, server: SimServer, seconds: float) -> None:
-        """Inject the fault on one server. A disk commit or a command that it affects takes ``seconds``."""
-        cluster = self._cluster
-        if fault is LastingFault.SLOW_LINKS:
-            for other in self._members():
-                for src, dst in permutations([server.address, other.address]):
-                    cluster.network.slow(src, dst, _LINK_DELAY * cluster.config.heartbeat_timeout)
-        elif fault in (LastingFault.SLOW_DISK, LastingFault.HUNG_DISK):
-            cluster.slow_disk(server, seconds)
-        elif fault is LastingFault.LARGE_MESSAGES_LOST:
-            cluster.network.drop_large(server.address, _MAX_MESSAGE_BYTES)
-        else:
-            server.fsm_delay = seconds
 
     def _allowed_elections(self, fault: LastingFault, on_all: bool) -> int:
         """Return how many new leaders the fault justifies."""
@@ -158,7 +166,7 @@ class LastingFaultCheck:
     def _write(self) -> bool:
         """Write a value that needs a large message, and return whether the leader acknowledged it."""
         leader = self._cluster.current_leader()
-        request = HttpRequest("PUT", f"/v1/keys/lasting?timeout={_WRITE_SECONDS}", bytes(_MAX_MESSAGE_BYTES))
+        request = HttpRequest("PUT", f"/v1/keys/lasting?timeout={_WRITE_SECONDS}", bytes(MAX_MESSAGE_BYTES))
         response = None if leader is None else self._request(leader, request)
         return response is not None and response.status == 204
 

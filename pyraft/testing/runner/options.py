@@ -14,6 +14,7 @@ from ..faults.episodes import Episodes
 from ..faults.profiles import KINDS
 from ..scenario import (
     KIND_OF,
+    LONG_PROBABILITY,
     OF_SHORT_COMMANDS,
     WORKLOADS,
     ClientSpec,
@@ -21,10 +22,12 @@ from ..scenario import (
     Scenario,
     _supports_fault,
     draw_scenario,
+    is_long,
 )
 from ..service.faults import CLIENT_FAULTS
 
 _FAULT_DURATIONS = [0.1, 0.5, 2.0, 5.0]
+_SHORT_PERIODS = {"service": 25, "on-disk": 12}  # One in this many short seeds also runs the workload.
 
 
 @dataclass(frozen=True)
@@ -46,6 +49,7 @@ class ScenarioOptions:
     preempt_lines: float | None = None
     fsm: str = ""
     workload: str | None = None
+    long: float | None = None
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario for ``seed`` with these overrides applied.
@@ -56,9 +60,11 @@ class ScenarioOptions:
         workload = self.workload or "core"
         has_episodes = self.faults == (Episodes.name,) and workload in ("core", "on-disk")
         if self.faults is None:
-            drawn = draw_scenario(seed, self.servers, self.seconds, workload=workload)
+            drawn = draw_scenario(seed, self.servers, self.seconds, workload=workload, long=self._long())
         else:
-            drawn = draw_scenario(seed, self.servers, self.seconds, float(has_episodes), workload)
+            drawn = draw_scenario(
+                seed, self.servers, self.seconds, float(has_episodes), workload, self._long()
+            )
         changes: dict[str, Any] = {"fsm": self.fsm}
         if self.clients is not None or self.rate is not None:
             changes["clients"] = self._clients(drawn)
@@ -80,9 +86,9 @@ class ScenarioOptions:
     def scenarios(self, seed: int) -> list[Scenario]:
         """Return the scenarios that ``run`` executes for ``seed``.
 
-        By default these are the core and the service workload. Every fourth seed also runs the on-disk
-        workload, and every fifth the releases workload. Options whose meaning depends on the workload select
-        the core workload, unless ``workload`` is given.
+        By default, a long seed runs the core and the service workload. Every fourth also runs the on-disk
+        workload, and every fifth the releases workload. A short seed usually runs only the core workload.
+        Options whose meaning depends on the workload select the core workload, unless ``workload`` is given.
         """
         is_specific = self.fsm or any(value is not None for value in (self.faults, self.clients, self.rate))
         if self.workload or is_specific:
@@ -90,7 +96,16 @@ class ScenarioOptions:
         workloads = ["core", "service", "on-disk"] if seed % 4 == 3 else ["core", "service"]
         if seed % 5 == 4 and not self.preempt_lines:
             workloads.append("releases")
+        if not is_long(seed, self._long()):
+            workloads = ["core", *(name for name, period in _SHORT_PERIODS.items() if seed % period == 3)]
         return [replace(self, workload=workload).scenario(seed) for workload in workloads]
+
+    def _long(self) -> float:
+        """Return the share of long seeds. Short seeds depend on the faults, clients and settings that they draw."""
+        if self.long is not None:
+            return self.long
+        overrides = self.faults, self.clients, self.rate, self.config
+        return 1.0 if self.fsm or any(value is not None for value in overrides) else LONG_PROBABILITY
 
     def _clients(self, drawn: Scenario) -> tuple[ClientSpec, ...]:
         if self.clients is not None and self.clients < 0:
@@ -125,7 +140,16 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument("--servers", type=int, help="number of servers, all of them voters")
     group.add_argument(
-        "--seconds", type=float, default=30.0, help="virtual seconds to run with faults (default: 30)"
+        "--seconds",
+        type=float,
+        default=30.0,
+        help="virtual seconds to run with faults; short seeds use fewer (default: 30)",
+    )
+    group.add_argument(
+        "--long",
+        type=float,
+        help="share of long seeds, which have steady load and all final checks "
+        f"(default: {LONG_PROBABILITY}, or 1 with --faults, --clients, --rate, --config or --fsm)",
     )
     group.add_argument("--clients", type=int, help="number of clients")
     group.add_argument("--rate", type=float, help="operations per client per virtual second")
@@ -160,6 +184,7 @@ def read_options(arguments: argparse.Namespace) -> ScenarioOptions:
         preempt_lines=arguments.preempt_lines,
         fsm=arguments.fsm,
         workload=arguments.workload,
+        long=arguments.long,
     )
     options.scenario(0)
     return options

@@ -135,6 +135,9 @@ class ServiceCluster(SimCluster):
     def _check_service(self, checks: FinalChecks, liveness: float) -> None:
         self._expect("the store was not enabled", liveness, self.is_store_enabled)
         self._stop_actors(liveness)
+        if self._is_short:
+            checks.check_equal_states(liveness)
+            return
         self._check_recovery(liveness)
         self.check_history()
         checks.check_equal_states(liveness)

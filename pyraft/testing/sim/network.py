@@ -16,11 +16,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Any, BinaryIO, Protocol, TypeVar
 
 from ...configuration import Server
 from ...errors import NotDeliveredError, RaftError, TransportError
 from ...messages import (
+    AnyRequest,
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
@@ -76,6 +78,8 @@ class SimNetwork:
         journal: An optional observer of message deliveries.
         call_filter: An optional function that makes each unary RPC on the caller's thread, and may fail it. It
             receives the request and a function that sends it.
+        on_receive: An optional observer of each request that reaches a server, with its source and destination.
+        is_tampered_with: Whether a fault is losing or delaying chosen messages, so that no link is healthy.
     """
 
     def __init__(self, scheduler: Scheduler, watchers: Iterable[NetworkWatcher] = ()) -> None:
@@ -95,6 +99,9 @@ class SimNetwork:
         self.watchers = list(watchers)
         self.journal: NetworkJournal | None = None
         self.call_filter: Callable[[Request, Callable[[], Response]], Response] | None = None
+        self.on_receive: Callable[[str, str, AnyRequest], object] | None = None
+        self.is_tampered_with = False
+        self._next_delay: dict[tuple[str, str], float] = {}
         self._random: random.Random = scheduler.random("network")
         self._transports: dict[str, SimTransport] = {}
         self._group_by_address: dict[str, int] = {}
@@ -148,6 +155,10 @@ class SimNetwork:
         """Delay messages from ``src`` to ``dst`` by an extra ``seconds``. Pass 0 to remove the delay."""
         self._slow[src, dst] = seconds
 
+    def delay_next(self, src: str, dst: str, seconds: float) -> None:
+        """Delay the message that a watcher is being told about. An infinite delay loses it."""
+        self._next_delay[src, dst] = seconds
+
     def drop_large(self, src: str, max_bytes: int) -> None:
         """Drop the messages from ``src`` that exceed ``max_bytes``, as a link with a wrong MTU does."""
         self._max_bytes[src] = max_bytes
@@ -172,6 +183,8 @@ class SimNetwork:
 
     def is_link_healthy(self, src: str, dst: str) -> bool:
         """Return whether the link from ``src`` to ``dst`` is open and has no extra delay or size limit."""
+        if self.is_tampered_with:
+            return False
         return not self._slow.get((src, dst)) and src not in self._max_bytes and self.reachable(src, dst)
 
     def refuse(self, src: str, dst: str) -> None:
@@ -231,7 +244,12 @@ class SimNetwork:
         """Draw the delay of a message of ``size`` bytes on a link, or return None if it is lost."""
         conditions, rng = self.conditions, self._random
         self.counts["sent"] += 1
-        if size > self._max_bytes.get(src, size) or (conditions.loss and rng.random() < conditions.loss):
+        extra = self._next_delay.pop((src, dst), 0.0)
+        if (
+            extra == inf
+            or size > self._max_bytes.get(src, size)
+            or (conditions.loss and rng.random() < conditions.loss)
+        ):
             self.counts["lost"] += 1
             return None
         seconds = (
@@ -240,7 +258,7 @@ class SimNetwork:
         if conditions.lateness and rng.random() < conditions.lateness:
             self.counts["late"] += 1
             seconds += rng.random() * conditions.late_by
-        return seconds
+        return seconds + extra
 
     def decode_cached(self, decode: Callable[[bytes], T], payload: bytes) -> T:
         """Return ``decode(payload)``, using a cache because heartbeats and responses repeat often."""
@@ -463,6 +481,8 @@ class SimTransport(Transport):
         if handler is None or self._closed:
             return
         request = self.network.decode_cached(method.decode_request, payload)
+        if self.network.on_receive is not None:
+            self.network.on_receive(src, self._address, request)
         handler.receive(IncomingRpc(request, partial(respond, request), len(payload), is_abandoned))
 
     def receive_snapshot(
@@ -473,6 +493,8 @@ class SimTransport(Transport):
         handler = self._handler
         if handler is None or self._closed:
             return None
+        if self.network.on_receive is not None:
+            self.network.on_receive(stream.src, self._address, request)
         self._snapshots_in[stream] = None
         try:
             return handler.receive_snapshot(request, receiver)

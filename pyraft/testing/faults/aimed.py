@@ -1,0 +1,331 @@
+"""The faults of short seeds. Each injection makes its own requests, and ends with an idle cluster."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Container, Sequence
+from functools import partial
+from math import inf
+from random import Random
+from typing import TypeVar
+
+from ..cluster import Fault, SimCluster, SimServer
+from ..harness.requests import Requests
+from ..liveness.final import FinalChecks
+from ..sim.violation import Violation
+from .network import links_between
+from .process import MAX_DRIFT
+from .targeted import _others
+from .triggers import MESSAGE_KINDS, Rule, Triggers
+
+T = TypeVar("T")
+
+_ROUND_TRIPS = 0.02  # virtual seconds in which a healthy cluster completes most requests
+_LOG = ("entries", "commit")
+_STORED = ("entries", "vote", "snapshot")
+_THREADS = ("-main", "-main", "-fsm", "-fsm", "-repl-", "-beat-", "-read", "-call", "-apply", "-snap", "net-")
+
+
+class AimedFault(Fault):
+    """A fault whose injections run to completion. The cluster must then finish all requests unaided."""
+
+    goes_alone = True
+    _is_running = False
+
+    def begin(self, cluster: SimCluster, rng: Random) -> None:
+        self._cluster, self._rng = cluster, rng
+        self._requests = Requests(cluster, rng)
+        self._timeout = cluster.config.heartbeat_timeout
+        self._holds: list[object] = []
+
+    def peace(self, rng: Random) -> float:
+        return self.every
+
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        self._is_running, self._rng = True, rng
+        try:
+            self._inject(self._settle())
+            self._heal()
+            self._settle()
+            self._requests.check_committed()
+        except Violation as violation:
+            cluster.scheduler.fail(violation)
+        self._is_running = False
+
+    def relent(self, cluster: SimCluster, rng: Random) -> None:
+        while self._is_running:
+            cluster.run(self._timeout / 2)
+
+    @abstractmethod
+    def _inject(self, leader: SimServer) -> None:
+        """Disturb a cluster that is healthy and idle."""
+
+    def _settle(self) -> SimServer:
+        self._cluster.clients_wait = True
+        leader = FinalChecks(self._cluster).check_idle()
+        self._cluster.clients_wait = False
+        return leader
+
+    def _hold(self, server: SimServer, thread: str) -> None:
+        rule, group = object(), server.group
+        self._holds.append(rule)
+        self._cluster.scheduler.record("starve", thread, server.id)
+        self._cluster.scheduler.hold(rule, lambda task: task.group is group and thread in task.name)
+
+    def _heal(self) -> None:
+        cluster = self._cluster
+        cluster.heal()
+        while self._holds:
+            cluster.scheduler.unhold(self._holds.pop())
+        for server in cluster.servers.values():
+            cluster.thaw(server)
+            server.fsm_delay = server.restore_delay = server.disk.slow_by = 0.0
+            server.disk.at_point = None
+        cluster.revive_all()
+
+
+class Ambush(AimedFault):
+    """Makes a request, waits for one of the events that it causes, and strikes the servers involved.
+
+    Each run uses only a few kinds of requests and of blows, so that it tries many combinations of those
+    (swarm testing).
+    """
+
+    name = "ambush"
+
+    def begin(self, cluster: SimCluster, rng: Random) -> None:
+        super().begin(cluster, rng)
+        self._triggers, requests = Triggers(cluster), self._requests
+        self._is_striking = False
+        # A disk must not be replaced while the members change.
+        self._opening = rng.choice([None, None, None, self._add_nonvoters, self._add_nonvoters, self._wipe])
+        baits: list[tuple[Callable[[SimServer], None], Sequence[str]]] = [
+            *[(requests.forward, ("ask", "ask", "ask", "entries"))] * 3,
+            *[(requests.read, ("read", "read", "heartbeat"))] * 2,
+            (lambda server: requests.write(self._leader()), _LOG),
+            (requests.transfer, ("timeout now", "timeout now", "vote", "entries", "heartbeat")),
+            (self._overtake, ("snapshot",)),
+            (self._unseat, ("pre-vote", "vote", "vote", "entries")),
+        ]
+        self._baits = self._some(baits)
+        self._changes_members = self._opening != self._wipe and rng.random() < 0.3
+        if self._changes_members:
+            self._baits.append((requests.change, _LOG))
+        blows = [self._cut, self._filter, self._starve_log, self._overtake, self._restart, self._stall]
+        self._blows = self._some([*blows, self._depose, self._depose, self._transfer, self._refuse], 2, 5)
+        cluster.network.conditions.reset_probability = rng.choice([0.7, 1.0, 1.0])
+        cluster.scheduler.spawn("fault-witness", self._witness)
+
+    def _inject(self, leader: SimServer) -> None:
+        cluster, rng = self._cluster, self._rng
+        opening, self._opening = self._opening, None
+        for server in cluster.servers.values():
+            server.clock.drift(1.0 + MAX_DRIFT * rng.choice([-1, 0, 1]))
+        self._requests.read(leader)  # The next heartbeats then open the pipelines for direct reads.
+        cluster.scheduler.sleep(self._timeout / 4)
+        if opening is not None and len(cluster.servers) >= 3:
+            opening(leader)
+        self._is_striking = cluster.network.is_tampered_with = True
+        for _ in range(rng.randint(1, 3)):
+            self._spring(rng.choice(list(cluster.servers.values())))
+        cluster.scheduler.sleep(rng.choice([_ROUND_TRIPS, self._timeout / 2, self._duration()]))
+        self._is_striking = cluster.network.is_tampered_with = False
+        self._triggers.rules.clear()
+        for server in cluster.servers.values():
+            server.clock.drift(1.0)
+
+    def _spring(self, server: SimServer) -> None:
+        """Make a request that concerns ``server``, and deal a few blows at one of its events."""
+        cluster, rng = self._cluster, self._rng
+        if rng.random() < 0.4:
+            self._deal([server])
+        bait, kinds = rng.choice(self._baits)
+        kind = rng.choice(kinds)
+        stage = rng.choice(["sent", "received", "answered", "stored" if kind in _STORED else "answered"])
+        patience = self._timeout * (2 if bait in (self._overtake, self._unseat) else 0.5)
+        bait(server)
+        ids = self._triggers.wait(
+            (kind, stage),
+            rng.choice([0, 0, 1, 1, 2]),
+            rng.choice([0.0, self._delay(), self._delay()]),
+            patience,
+        )
+        for _ in range(rng.randint(1, 3)):
+            self._deal([server, *(cluster.servers[id] for id in ids)])
+            if rng.random() < 0.5:
+                rng.choice([bait, self._requests.read, self._requests.forward])(server)
+            cluster.scheduler.sleep(rng.choice([0.0, 0.0, 0.003, _ROUND_TRIPS]))
+        if self._triggers.rules and rng.random() < 0.3:
+            self._triggers.rules.pop(rng.randrange(len(self._triggers.rules)))
+        if rng.random() < 0.3:
+            self._heal()
+
+    def _deal(self, involved: list[SimServer]) -> None:
+        blow, victim = self._rng.choice(self._blows), self._rng.choice([*involved, *involved, self._leader()])
+        self._cluster.scheduler.record("blow", blow.__name__.strip("_"), victim.id)
+        blow(victim)
+
+    def _witness(self) -> None:
+        """Make requests right after an election or a commit, which is when a server's view is stale."""
+        cluster, observed = self._cluster, self._cluster.checker.observed
+
+        def progress() -> tuple[int, int]:
+            return observed.last_term, len(observed.committed)
+
+        while True:
+            before = progress()
+            cluster.scheduler.wait_until(partial(lambda known: progress() != known, before))
+            if not self._is_striking:
+                continue
+            is_election = observed.last_term != before[0]
+            for server in cluster.servers.values():
+                is_stale = observed.seen(server.id).hard_state.term < observed.last_term
+                if self._rng.random() < (0.8 if is_stale and not is_election else 0.3):
+                    self._requests.read(server)
+                if is_election and self._changes_members and self._rng.random() < 0.15:
+                    self._requests.change(server)
+
+    # -- openings, which precede the first injection --
+
+    def _add_nonvoters(self, leader: SimServer) -> None:
+        cluster = self._cluster
+        if len(cluster.servers) == 3:
+            self._requests.change(cluster.add_server())
+            self._settle()
+        for server in self._some(_others(cluster, leader), 1, 2):
+            if len(cluster.checker.members.voters) > 3:
+                self._requests.change(server, keeps_member=True)
+                self._settle()
+
+    def _wipe(self, leader: SimServer) -> None:
+        """Replace a follower's disk, and vary which kind of message reaches the empty server first."""
+        cluster, rng, followers = self._cluster, self._rng, _others(self._cluster, leader)
+        victim = rng.choice(followers)
+        self._settle()  # A joining server cannot know which uncommitted entries it has acknowledged.
+        cluster.wipe(victim, joining=rng.random() < 0.5)
+        kinds = [kind for kind in MESSAGE_KINDS if rng.random() < 0.5]
+        self._add_rule([leader], rng.choice([[victim], followers]), [*kinds, *_LOG], inf)
+        cluster.revive(victim)
+        self._requests.write(leader)
+        cluster.scheduler.sleep(rng.random() * self._timeout)
+
+    # -- blows --
+
+    def _cut(self, server: SimServer) -> None:
+        """Cut some of the server's links in one direction."""
+        is_outgoing = self._rng.random() < 0.5
+        for other in self._some(_others(self._cluster, server), 1, 4):
+            self._cluster.block(*((server, other) if is_outgoing else (other, server)))
+
+    def _filter(self, server: SimServer) -> None:
+        """Lose or delay some kinds of the messages to or from the server."""
+        sources, targets = self._rng.sample([[server], _others(self._cluster, server)], 2)
+        self._add_rule(sources, targets, self._some(MESSAGE_KINDS, 2, 7), self._delay())
+
+    def _starve_log(self, server: SimServer) -> None:
+        """Let heartbeats arrive long before entries, at this server or at all, whichever server leads."""
+        servers = _others(self._cluster)
+        self._add_rule(servers, self._rng.choice([[server], [server], servers]), _LOG, self._delay())
+
+    def _overtake(self, server: SimServer) -> None:
+        """Commit and compact entries without the server, so that it needs a snapshot."""
+        cluster, rules = self._cluster, self._triggers.rules
+        self._add_rule(_others(cluster, server), [server], _LOG, inf)
+        self._requests.write(self._leader(), count=3)
+        cluster.scheduler.sleep(_ROUND_TRIPS)
+        for other in _others(cluster, server):
+            self._requests.snapshot(other)
+        cluster.scheduler.sleep(_ROUND_TRIPS)
+        rules.pop()
+
+    def _restart(self, server: SimServer) -> None:
+        """Stop or crash the server, now or at its next durable step, and usually start it again at once."""
+        cluster, rng = self._cluster, self._rng
+        if rng.random() < 0.15:
+            cluster.crash_at(server, times=rng.randint(1, 4), power_loss=rng.random() < 0.5)
+            return
+        if rng.random() < 0.15 and not cluster.scheduler.is_holding:
+            cluster.stop(server)
+        cluster.crash(server, power_loss=rng.random() < 0.3)
+        if rng.random() < 0.7:
+            cluster.revive(server)
+
+    def _stall(self, server: SimServer) -> None:
+        """Stall the server's process, disk or state machine, or one kind of its threads."""
+        match self._rng.randrange(6):
+            case 0:
+                self._cluster.freeze(server)
+            case 1:
+                self._cluster.slow_disk(server, self._duration(), self._timeout)
+            case 2:
+                server.fsm_delay, server.restore_delay = self._timeout / 5, self._duration()
+            case _:
+                self._hold(server, self._rng.choice(_THREADS))
+
+    def _refuse(self, server: SimServer) -> None:
+        """Make the server, and usually the others too, see the running leader refuse a connection."""
+        leader = self._leader()
+        for other in _others(self._cluster, leader):
+            if other is server or self._rng.random() < 0.8:
+                self._cluster.network.refuse(other.address, leader.address)
+
+    def _unseat(self, server: SimServer) -> None:
+        """Separate the leader and the non-voters from a quorum, often without the leader noticing."""
+        cluster, rng, leader, members = (
+            self._cluster,
+            self._rng,
+            self._leader(),
+            self._cluster.checker.members,
+        )
+        minority = [s for s in cluster.servers.values() if s is leader or not members.is_voter(s.id)]
+        if len(members.voters) >= 5 and rng.random() < 0.7:
+            minority.append(server)
+        majority = _others(cluster, *minority)
+        # Unlike a partition, rules spare the messages in transit and the refusals of connections.
+        kinds = rng.choice([MESSAGE_KINDS, MESSAGE_KINDS, ("heartbeat", "vote", "pre-vote", *_LOG)])
+        self._add_rule(minority, majority, kinds, rng.choice([inf, inf, 3 * self._timeout]))
+        self._add_rule(majority, minority, kinds, rng.choice([inf, inf, 3 * self._timeout]))
+        if rng.random() < 0.4:
+            self._hold(leader, "-main")
+        if rng.random() < 0.7:
+            cluster.scheduler.sleep(0.004)  # A heartbeat in transit would undo the refusal.
+            self._refuse(server)
+        if majority and rng.random() < 0.3:
+            self._requests.campaign(rng.choice(majority))
+
+    def _depose(self, server: SimServer) -> None:
+        self._change_leader(self._unseat, server, 2.5 * self._timeout)
+
+    def _transfer(self, server: SimServer) -> None:
+        self._change_leader(
+            self._requests.transfer, self._rng.choice([server, self._leader()]), 2 * _ROUND_TRIPS
+        )
+
+    def _change_leader(self, cause: Callable[[SimServer], None], server: SimServer, seconds: float) -> None:
+        cluster, term = self._cluster, self._cluster.checker.last_term
+        cause(server)
+        cluster.scheduler.wait_until(lambda: cluster.checker.last_term > term, cluster.now + seconds)
+        if self._rng.random() < 0.5:
+            self._requests.write(self._leader())
+
+    # -- draws --
+
+    def _add_rule(
+        self, sources: list[SimServer], targets: list[SimServer], kinds: Container[str], seconds: float
+    ) -> None:
+        self._cluster.scheduler.record(
+            "delay", [s.id for s in sources], [s.id for s in targets], kinds, seconds
+        )
+        self._triggers.rules.append(Rule(links_between(self._cluster, sources, targets), kinds, seconds))
+
+    def _leader(self) -> SimServer:
+        return self._cluster.current_leader() or self._rng.choice(_others(self._cluster))
+
+    def _some(self, items: Sequence[T], least: int = 1, most: int = 3) -> list[T]:
+        return self._rng.sample(items, min(self._rng.randint(least, most), len(items)))
+
+    def _duration(self) -> float:
+        return self._timeout * self._rng.choice([0.1, 0.5, 1.5, 3.0]) * self._rng.uniform(0.7, 1.3)
+
+    def _delay(self) -> float:
+        return inf if self._rng.random() < 0.4 else self._duration()
