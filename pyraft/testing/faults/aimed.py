@@ -97,10 +97,13 @@ class Ambush(AimedFault):
         super().begin(cluster, rng)
         self._triggers, requests = Triggers(cluster), self._requests
         self._is_striking = False
+        self._curiosity = rng.choice(
+            [0.0, 0.1, 0.5]
+        )  # A read also wakes threads, which can hide a lost wake-up.
         # A disk must not be replaced while the members change.
         self._opening = rng.choice([None, None, None, self._add_nonvoters, self._add_nonvoters, self._wipe])
         baits: list[tuple[Callable[[SimServer], None], Sequence[str]]] = [
-            *[(requests.forward, ("ask", "ask", "ask", "entries"))] * 3,
+            *[(requests.forward, ("ask", "ask", "ask", "entries"))] * 4,
             *[(requests.read, ("read", "read", "heartbeat"))] * 2,
             (lambda server: requests.write(self._leader()), _LOG),
             (requests.transfer, ("timeout now", "timeout now", "vote", "entries", "heartbeat")),
@@ -121,37 +124,83 @@ class Ambush(AimedFault):
         opening, self._opening = self._opening, None
         for server in cluster.servers.values():
             server.clock.drift(1.0 + MAX_DRIFT * rng.choice([-1, 0, 1]))
-        self._requests.read(leader)  # The next heartbeats then open the pipelines for direct reads.
+        victim = rng.choice([leader, *_others(cluster, leader) * 2])
+        # The first read opens the pipelines for direct reads, and the first forwarded command probes the leader.
+        self._requests.read(leader)
+        if rng.random() < 0.8:
+            self._requests.write(victim, forward=True, count=1)
         cluster.scheduler.sleep(self._timeout / 4)
         if opening is not None and len(cluster.servers) >= 3:
             opening(leader)
         self._is_striking = cluster.network.is_tampered_with = True
-        for _ in range(rng.randint(1, 3)):
-            self._spring(rng.choice(list(cluster.servers.values())))
-        cluster.scheduler.sleep(rng.choice([_ROUND_TRIPS, self._timeout / 2, self._duration()]))
+        cluster.clients_wait = rng.random() < 0.5
+        if rng.random() < 0.65:
+            self._pass_by(victim)
+        else:
+            for _ in range(rng.randint(1, 3)):
+                self._batter(rng.choice([victim, rng.choice(_others(cluster))]))
+        cluster.scheduler.sleep(rng.choice([_ROUND_TRIPS, _ROUND_TRIPS, self._duration()]))
         self._is_striking = cluster.network.is_tampered_with = False
         self._triggers.rules.clear()
         for server in cluster.servers.values():
             server.clock.drift(1.0)
 
-    def _spring(self, server: SimServer) -> None:
-        """Make a request that concerns ``server``, and deal a few blows at one of its events."""
+    def _lure(self, server: SimServer) -> tuple[Callable[[SimServer], None], list[SimServer]]:
+        """Make a request that concerns ``server``, wait for one of its events, and lose or delay that message.
+
+        Returns:
+            The function that made the request, and the servers involved.
+        """
+        rng = self._rng
+        bait, kinds = rng.choice(self._baits)
+        kind = rng.choice(kinds)
+        bait(server)
+        involved = self._await(kind, self._timeout * (2 if bait in (self._overtake, self._unseat) else 0.3))
+        if involved and rng.random() < 0.15:  # Strike at the retry instead.
+            involved = self._await(kind, 2.5 * self._timeout)
+        if rng.random() < 0.25:
+            self._add_rule(involved[:1], involved[1:], [kind], self._delay())
+        return bait, [server, *involved]
+
+    def _await(self, kind: str, timeout: float) -> list[SimServer]:
+        rng = self._rng
+        stage = rng.choice(["sent", "received", "answered", "stored" if kind in _STORED else "answered"])
+        delay = self._delay() if rng.random() < 0.75 else 0.0
+        ids = self._triggers.wait((kind, stage), rng.choice([0, 0, 0, 0, 1, 2]), delay, timeout)
+        return [self._cluster.servers[id] for id in ids]
+
+    def _pass_by(self, server: SimServer) -> None:
+        """Interrupt a request, and let the cluster move on to another leader or a snapshot before it resumes.
+
+        Blows in random order rarely get this far, because a few of them leave no working quorum.
+        """
+        cluster, rng, leader = self._cluster, self._rng, self._leader()
+        is_behind = rng.random() < 0.5
+        if is_behind:
+            self._add_rule(_others(cluster), [server], _LOG, inf)
+        if rng.random() < 0.3:
+            self._add_rule([leader], _others(cluster), _LOG, inf)
+        bait, involved = self._lure(server)
+        if rng.random() < 0.25:
+            self._deal(involved)
+        cluster.scheduler.sleep(rng.choice([0.0, 0.003, _ROUND_TRIPS]))
+        if rng.random() < 0.8 and bait != self._unseat:
+            rng.choice([self._depose, self._depose, self._depose, self._transfer, self._kill_leader])(server)
+        if rng.random() < 0.4:
+            rng.choice([bait, self._requests.forward])(server)
+        if is_behind and rng.random() < 0.6:
+            self._overtake(server)
+        if rng.random() < 0.2:
+            self._deal(involved)
+
+    def _batter(self, server: SimServer) -> None:
+        """Interrupt a request with a few blows in random order."""
         cluster, rng = self._cluster, self._rng
         if rng.random() < 0.4:
             self._deal([server])
-        bait, kinds = rng.choice(self._baits)
-        kind = rng.choice(kinds)
-        stage = rng.choice(["sent", "received", "answered", "stored" if kind in _STORED else "answered"])
-        patience = self._timeout * (2 if bait in (self._overtake, self._unseat) else 0.5)
-        bait(server)
-        ids = self._triggers.wait(
-            (kind, stage),
-            rng.choice([0, 0, 1, 1, 2]),
-            rng.choice([0.0, self._delay(), self._delay()]),
-            patience,
-        )
+        bait, involved = self._lure(server)
         for _ in range(rng.randint(1, 3)):
-            self._deal([server, *(cluster.servers[id] for id in ids)])
+            self._deal(involved)
             if rng.random() < 0.5:
                 rng.choice([bait, self._requests.read, self._requests.forward])(server)
             cluster.scheduler.sleep(rng.choice([0.0, 0.0, 0.003, _ROUND_TRIPS]))
@@ -180,7 +229,7 @@ class Ambush(AimedFault):
             is_election = observed.last_term != before[0]
             for server in cluster.servers.values():
                 is_stale = observed.seen(server.id).hard_state.term < observed.last_term
-                if self._rng.random() < (0.8 if is_stale and not is_election else 0.3):
+                if self._rng.random() < (0.9 if is_stale and not is_election else self._curiosity):
                     self._requests.read(server)
                 if is_election and self._changes_members and self._rng.random() < 0.15:
                     self._requests.change(server)
@@ -202,9 +251,9 @@ class Ambush(AimedFault):
         cluster, rng, followers = self._cluster, self._rng, _others(self._cluster, leader)
         victim = rng.choice(followers)
         self._settle()  # A joining server cannot know which uncommitted entries it has acknowledged.
-        cluster.wipe(victim, joining=rng.random() < 0.5)
-        kinds = [kind for kind in MESSAGE_KINDS if rng.random() < 0.5]
-        self._add_rule([leader], rng.choice([[victim], followers]), [*kinds, *_LOG], inf)
+        cluster.wipe(victim, joining=rng.random() < 0.7)
+        self._add_rule([leader], rng.choice([[victim], followers, followers]), _LOG, inf)
+        self._add_rule([leader], [victim], [rng.choice(["heartbeat", "heartbeat", "other"])], inf)
         cluster.revive(victim)
         self._requests.write(leader)
         cluster.scheduler.sleep(rng.random() * self._timeout)
@@ -262,36 +311,41 @@ class Ambush(AimedFault):
             case _:
                 self._hold(server, self._rng.choice(_THREADS))
 
-    def _refuse(self, server: SimServer) -> None:
+    def _refuse(self, server: SimServer, others: Sequence[SimServer] = ()) -> None:
         """Make the server, and usually the others too, see the running leader refuse a connection."""
-        leader = self._leader()
-        for other in _others(self._cluster, leader):
-            if other is server or self._rng.random() < 0.8:
-                self._cluster.network.refuse(other.address, leader.address)
+        cluster, rng, leader = self._cluster, self._rng, self._leader()
+        mistaken = [
+            other for other in others or _others(cluster, leader) if other is server or rng.random() < 0.93
+        ]
+        for other in mistaken:
+            cluster.network.refuse(other.address, leader.address)
+        if mistaken and rng.random() < 0.5:
+            cluster.scheduler.sleep(_ROUND_TRIPS / 3)
+            self._requests.campaign(rng.choice(mistaken))
 
     def _unseat(self, server: SimServer) -> None:
         """Separate the leader and the non-voters from a quorum, often without the leader noticing."""
-        cluster, rng, leader, members = (
-            self._cluster,
-            self._rng,
-            self._leader(),
-            self._cluster.checker.members,
-        )
+        cluster, rng, leader = self._cluster, self._rng, self._leader()
+        members = cluster.checker.members
         minority = [s for s in cluster.servers.values() if s is leader or not members.is_voter(s.id)]
         if len(members.voters) >= 5 and rng.random() < 0.7:
             minority.append(server)
         majority = _others(cluster, *minority)
         # Unlike a partition, rules spare the messages in transit and the refusals of connections.
         kinds = rng.choice([MESSAGE_KINDS, MESSAGE_KINDS, ("heartbeat", "vote", "pre-vote", *_LOG)])
-        self._add_rule(minority, majority, kinds, rng.choice([inf, inf, 3 * self._timeout]))
-        self._add_rule(majority, minority, kinds, rng.choice([inf, inf, 3 * self._timeout]))
+        delay, is_only_deaf = rng.choice([inf, inf, 3 * self._timeout]), rng.random() < 0.3
+        self._add_rule(majority, minority, kinds, delay, spares_responses=is_only_deaf)
+        if is_only_deaf:  # Only the response to its next request tells the leader of its successor.
+            self._hold(leader, "-beat-")
+        self._add_rule(minority, majority, _LOG if is_only_deaf else kinds, delay)
         if rng.random() < 0.4:
             self._hold(leader, "-main")
-        if rng.random() < 0.7:
-            cluster.scheduler.sleep(0.004)  # A heartbeat in transit would undo the refusal.
-            self._refuse(server)
-        if majority and rng.random() < 0.3:
-            self._requests.campaign(rng.choice(majority))
+        if rng.random() < 0.8:
+            cluster.scheduler.sleep(_ROUND_TRIPS / 4)  # A heartbeat in transit would undo the refusal.
+            self._refuse(rng.choice(majority or minority), majority)
+
+    def _kill_leader(self, server: SimServer) -> None:
+        self._change_leader(self._restart, self._leader(), 2.5 * self._timeout)
 
     def _depose(self, server: SimServer) -> None:
         self._change_leader(self._unseat, server, 2.5 * self._timeout)
@@ -311,12 +365,19 @@ class Ambush(AimedFault):
     # -- draws --
 
     def _add_rule(
-        self, sources: list[SimServer], targets: list[SimServer], kinds: Container[str], seconds: float
+        self,
+        sources: list[SimServer],
+        targets: list[SimServer],
+        kinds: Container[str],
+        seconds: float,
+        spares_responses: bool = False,
     ) -> None:
         self._cluster.scheduler.record(
             "delay", [s.id for s in sources], [s.id for s in targets], kinds, seconds
         )
-        self._triggers.rules.append(Rule(links_between(self._cluster, sources, targets), kinds, seconds))
+        self._triggers.rules.append(
+            Rule(links_between(self._cluster, sources, targets), kinds, seconds, spares_responses)
+        )
 
     def _leader(self) -> SimServer:
         return self._cluster.current_leader() or self._rng.choice(_others(self._cluster))

@@ -29,6 +29,7 @@ class Rule(NamedTuple):
     links: Container[tuple[str, str]]
     kinds: Container[str]
     seconds: float
+    spares_responses: bool = False
 
 
 class Triggers:
@@ -89,7 +90,8 @@ class Triggers:
     def _sending(self, kind: str, stage: str, src: str, dst: str) -> None:
         seconds = self._delay if self._fire(kind, stage, src, dst) else 0.0
         for rule in self.rules:
-            if kind in rule.kinds and (src, dst) in rule.links:
+            is_spared = rule.spares_responses and stage == "answered"
+            if kind in rule.kinds and (src, dst) in rule.links and not is_spared:
                 seconds = max(seconds, rule.seconds)
         self._cluster.network.delay_next(src, dst, seconds)
 
