@@ -37,8 +37,8 @@ help:
 	@echo '  make layers       check the import layering'
 	@echo '  make proto-check  check that the generated code matches protos/'
 	@echo '  make wheel-check  check that the wheel works outside the source tree'
-	@echo '  make simulate-some   run a few simulator seeds (30 seconds)'
-	@echo 'make simulate     run 300 seeds of a mix of workloads, or as many as fit in 8 minutes'
+	@echo '  make simulate-some   run short simulator seeds (30 seconds)'
+	@echo 'make simulate     run 2,000 seeds of a mix of workloads, or as many as fit in 8 minutes'
 	@echo 'make night        run seeds until interrupted; resumes from simulation-results/'
 	@echo 'make mutants      check that the simulator detects injected bugs (two hours)'
 	@echo 'make planted      check that the tests detect bugs injected in the store, recovery, wakeups and rules (30 minutes)'
@@ -162,14 +162,14 @@ wheel-fast-check: $(STAMP)
 
 # Uses different seeds from the simulate target.
 simulate-some: $(STAMP)
-	$(VENV_PY) -m pyraft.testing run --seeds 1000:1100 --seconds 10 --budget 30 --at-least 5 $(ARGS)
+	$(VENV_PY) -m pyraft.testing run --seeds 10000:10300 --seconds 10 --budget 30 --at-least 30 $(ARGS)
 
 simulate: $(STAMP)
-	$(VENV_PY) -m pyraft.testing run --seeds 0:300 --seconds 30 --budget 480 --at-least 80 \
+	$(VENV_PY) -m pyraft.testing run --seeds 0:2000 --seconds 30 --long 0.02 --budget 480 --at-least 500 \
 	    --check-determinism 10 --keep simulation-results/failed $(ARGS)
 
 night: $(STAMP)
-	$(VENV_PY) -m pyraft.testing run --seeds 100000: --forever --seconds 60 --check-determinism 50 \
+	$(VENV_PY) -m pyraft.testing run --seeds 100000: --forever --seconds 60 --long 0.03 --check-determinism 50 \
 	    --keep simulation-results/failed --resume simulation-results/night.json $(ARGS)
 
 mutants: $(STAMP)

@@ -88,7 +88,9 @@ def serve(seconds: float) -> None:
     print(json.dumps("compiled" if is_compiled() else "source"), flush=True)
     for line in sys.stdin:
         start = process_time()
-        result = run_scenario(ScenarioOptions(seconds=seconds, preempt_lines=0.0).scenario(int(line)))
+        result = run_scenario(
+            ScenarioOptions(seconds=seconds, preempt_lines=0.0, long=0.5).scenario(int(line))
+        )
         seen = repr((result.history, result.strikes, result.begun))
         outcome = {
             "digest": f"{result.digest:016x}",

@@ -261,6 +261,10 @@ class MessageChecker:
         request: AppendEntriesRequest,
         response: AppendEntriesResponse,
     ) -> None:
+        if (
+            request.entries and not request.term
+        ):  # The requests of all other terms are checked when they are sent.
+            self._on_violation("I2", f"{server.id} accepted entries for term 0, which are in no leader's log")
         if response.term != request.term:
             self._on_violation(
                 "I8", f"{server.id} accepted a request from term {request.term} in term {response.term}"

@@ -140,6 +140,12 @@ class Ambush(AimedFault):
             for _ in range(rng.randint(1, 3)):
                 self._batter(rng.choice([victim, rng.choice(_others(cluster))]))
         cluster.scheduler.sleep(rng.choice([_ROUND_TRIPS, _ROUND_TRIPS, self._duration()]))
+        for _ in range(
+            rng.choice([0, 0, 2])
+        ):  # The second read uses the paths that the first one found to work.
+            for server in cluster.servers.values():
+                self._requests.read(server)
+            cluster.scheduler.sleep(1.5 * _ROUND_TRIPS)
         self._is_striking = cluster.network.is_tampered_with = False
         self._triggers.rules.clear()
         for server in cluster.servers.values():
@@ -188,7 +194,9 @@ class Ambush(AimedFault):
             rng.choice([self._depose, self._depose, self._depose, self._transfer, self._kill_leader])(server)
         if rng.random() < 0.4:
             rng.choice([bait, self._requests.forward])(server)
-        if is_behind and rng.random() < 0.6:
+        if is_behind and rng.random() < 0.7:
+            self._heal()  # Without the server, a quorum may need the former leader.
+            del self._triggers.rules[1:]
             self._overtake(server)
         if rng.random() < 0.2:
             self._deal(involved)
@@ -280,7 +288,10 @@ class Ambush(AimedFault):
         """Commit and compact entries without the server, so that it needs a snapshot."""
         cluster, rules = self._cluster, self._triggers.rules
         self._add_rule(_others(cluster, server), [server], _LOG, inf)
-        self._requests.write(self._leader(), count=3)
+        committed, leader = cluster.checker.committed, self._leader()
+        index = len(cluster.checker.seen(leader.id).logs)
+        self._requests.write(leader, count=3)
+        cluster.scheduler.wait_until(lambda: len(committed) > index, cluster.now + 2 * self._timeout)
         cluster.scheduler.sleep(_ROUND_TRIPS)
         for other in _others(cluster, server):
             self._requests.snapshot(other)

@@ -26,7 +26,14 @@ def main(arguments: list[str]) -> int:
     if options.fresh:
         options.state.unlink(missing_ok=True)
     limit = options.minutes * 60
-    runner = Runner(mutants, max_seeds=options.seeds, jobs=options.jobs, state=options.state, limit=limit)
+    runner = Runner(
+        mutants,
+        max_seeds=options.seeds,
+        jobs=options.jobs,
+        state=options.state,
+        limit=limit,
+        limit_each=options.seconds_each,
+    )
     runner.run()
     return 0 if report(runner) else 1
 
@@ -42,6 +49,12 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--jobs", type=int, default=2, help="parallel workers (default: %(default)s)")
     parser.add_argument(
         "--minutes", type=float, default=115, help="start no new work after this time (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--seconds-each",
+        type=float,
+        default=180,
+        help="give up on a mutant after this time (default: %(default)s)",
     )
     parser.add_argument(
         "--state",

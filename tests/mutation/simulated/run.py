@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from hashlib import blake2b
 from itertools import pairwise
+from math import inf
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Lock, Timer
@@ -93,17 +94,20 @@ class Runner:
         jobs: int = 2,
         state: Path | None = None,
         limit: float | None = None,
+        limit_each: float = inf,
     ) -> None:
         """Load the results that an earlier run saved to ``state``.
 
         Args:
             seconds: The virtual duration of each seed.
             limit: The wall-clock seconds after which no new work is started.
+            limit_each: The wall-clock seconds after which no new work is started for a mutant.
         """
         self._mutants = {mutant.name: mutant for mutant in mutants}
         self._max_seeds = max_seeds
         self._seconds = seconds
         self._jobs = jobs
+        self._limit_each = limit_each
         self._state = state
         self._deadline = None if limit is None else monotonic() + limit
         self._unchanged: dict[tuple[str, int], str] = {}
@@ -151,8 +155,10 @@ class Runner:
         record = self.records[name]
         if record.calm is None and self._has_time():
             record.calm = self._is_calm(name)
-        while record.is_open and record.tried < end and self._has_time():
-            self._try_seeds(name, record, min(end, record.tried + 50))
+        while (
+            record.is_open and record.tried < end and record.seconds < self._limit_each and self._has_time()
+        ):
+            self._try_seeds(name, record, min(end, record.tried + 5))
             self._write()
         if record.broken:
             _print(f"BROKEN  {name}: {record.broken}")

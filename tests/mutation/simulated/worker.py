@@ -33,12 +33,12 @@ _MAX_CPU_SECONDS = 90.0  # CPU seconds per seed, many times what any seed needs.
 
 
 def run_seeds(first: int, end: int, seconds: float, workload: str) -> None:
-    """Run the seeds in ``range(first, end)`` until one fails."""
+    """Run the long scenarios of the seeds in ``range(first, end)`` until one fails."""
     for seed in range(first, end):
         # Limit CPU time, which does not depend on the machine's load. The signal terminates the process.
         signal.setitimer(signal.ITIMER_PROF, _MAX_CPU_SECONDS)
         try:
-            failure = run_scenario(draw_scenario(seed, seconds=seconds, workload=workload)).failure
+            failure = run_scenario(draw_scenario(seed, seconds=seconds, workload=workload, long=1)).failure
         except _DETECTED as raised:  # The cluster failed to start.
             failure = raised
         _print_result(

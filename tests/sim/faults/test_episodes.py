@@ -108,7 +108,7 @@ def test_cluster_bootstraps_although_servers_crash_during_bootstrap(beginning, s
 
 
 def test_some_seeds_have_episodes_and_no_other_fault():
-    kinds = [[fault.kind for fault in draw_scenario(seed).faults] for seed in range(200)]
+    kinds = [[fault.kind for fault in draw_scenario(seed, long=1).faults] for seed in range(200)]
 
     assert 30 < kinds.count(["episodes"]) == sum("episodes" in some for some in kinds) < 70
 
@@ -116,8 +116,8 @@ def test_some_seeds_have_episodes_and_no_other_fault():
 def test_selecting_episodes_uses_the_settings_of_episode_seeds():
     asked = ScenarioOptions(faults=("episodes",))
 
-    assert asked.scenario(2) == draw_scenario(2)
-    assert asked.scenario(1).faults == draw_scenario(2).faults != draw_scenario(1).faults
+    assert asked.scenario(2) == draw_scenario(2, long=1)
+    assert asked.scenario(1).faults == draw_scenario(2, long=1).faults != draw_scenario(1, long=1).faults
 
 
 def test_episodes_combined_with_another_fault_are_rejected():
@@ -128,7 +128,7 @@ def test_episodes_combined_with_another_fault_are_rejected():
 
 
 def test_application_may_add_a_fault_to_an_episode_scenario():
-    drawn = draw_scenario(2, servers=3, seconds=1.0)
+    drawn = draw_scenario(2, servers=3, seconds=1.0, long=1)
 
     result = run_scenario(replace(drawn, faults=(*drawn.faults, FaultSpec("crash", 0.2, 0.1))))
 
@@ -137,7 +137,9 @@ def test_application_may_add_a_fault_to_an_episode_scenario():
 
 
 def test_selecting_other_faults_does_not_use_episode_settings():
-    assert ScenarioOptions(faults=("crash",)).scenario(2).clients == draw_scenario(2, episodes=0).clients
+    assert (
+        ScenarioOptions(faults=("crash",)).scenario(2).clients == draw_scenario(2, episodes=0, long=1).clients
+    )
 
 
 def test_fault_is_reusable_after_a_run_that_stopped_mid_episode():
@@ -181,7 +183,7 @@ def test_clients_start_no_operations_while_paused():
 
 
 def test_episode_run_is_deterministic():
-    scenario = draw_scenario(2, seconds=1.0)
+    scenario = draw_scenario(2, seconds=1.0, long=1)
     first, second = run_scenario(scenario), run_scenario(scenario)
 
     assert scenario.faults[0].kind == "episodes"

@@ -29,7 +29,9 @@ def test_store_overrides_only_the_required_methods():
 
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_a_share_of_the_seeds_uses_the_store(workload):
-    kinds = [fault.kind for seed in range(200) for fault in draw_scenario(seed, workload=workload).faults]
+    kinds = [
+        fault.kind for seed in range(200) for fault in draw_scenario(seed, workload=workload, long=1).faults
+    ]
     assert 10 <= kinds.count(MinimalStore.name) <= 60
 
 

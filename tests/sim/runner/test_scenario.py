@@ -52,11 +52,11 @@ def test_scenario_round_trips_through_json(scenario):
 
 @given(st.integers())
 def test_drawn_scenario_is_valid_and_deterministic(seed):
-    scenario = draw_scenario(seed)
+    scenario = draw_scenario(seed, long=1)
 
-    assert scenario == draw_scenario(seed)
+    assert scenario == draw_scenario(seed, long=1)
     assert Scenario.from_json(scenario.to_json()) == scenario
-    assert draw_scenario(seed, servers=7, seconds=1.0) == replace(scenario, servers=7, seconds=1.0)
+    assert draw_scenario(seed, servers=7, seconds=1.0, long=1) == replace(scenario, servers=7, seconds=1.0)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,12 @@ def test_drawn_scenario_is_valid_and_deterministic(seed):
     ],
 )
 def test_invalid_field_in_a_scenario_file_is_rejected(tmp_path, change, text):
-    values = {**json.loads(draw_scenario(1).to_json()), "policy": "random", "policy_parameters": {}, **change}
+    values = {
+        **json.loads(draw_scenario(1, long=1).to_json()),
+        "policy": "random",
+        "policy_parameters": {},
+        **change,
+    }
     path = tmp_path / "scenario.json"
     path.write_text(json.dumps(values))
 
@@ -141,7 +146,7 @@ def test_omitting_an_injection_or_a_fault_does_not_shift_other_injections():
 
 
 def test_recorder_does_not_change_the_digest():
-    scenario = replace(draw_scenario(1, seconds=1.0), preempt_lines=0.0)
+    scenario = replace(draw_scenario(1, seconds=1.0, long=1), preempt_lines=0.0)
 
     assert run_scenario(scenario).digest == run_scenario(scenario, recorder=Recorder()).digest
 

@@ -311,7 +311,7 @@ def test_leadership_lost_during_a_backup_trial_leaves_the_old_state():
 
 @pytest.mark.parametrize("seed", [1, 9])
 def test_seed_of_the_on_disk_workload(seed):
-    result = run_scenario(draw_scenario(seed, seconds=5, workload="on-disk"))
+    result = run_scenario(draw_scenario(seed, seconds=5, workload="on-disk", long=1))
 
     if result.failure is not None:
         raise result.failure
@@ -320,6 +320,8 @@ def test_seed_of_the_on_disk_workload(seed):
 
 
 def test_default_run_adds_the_on_disk_workload_to_every_fourth_seed():
-    workloads = [[scenario.workload for scenario in ScenarioOptions().scenarios(seed)] for seed in range(4)]
+    workloads = [
+        [scenario.workload for scenario in ScenarioOptions(long=1).scenarios(seed)] for seed in range(4)
+    ]
 
     assert workloads == [["core", "service"]] * 3 + [["core", "service", "on-disk"]]

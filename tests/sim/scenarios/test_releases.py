@@ -76,7 +76,7 @@ def test_all_faults_are_the_supported_ones():
 
 @pytest.mark.parametrize(("preempt_lines", "seeds"), [(None, [4, 9]), (0.1, [])])
 def test_default_run_adds_the_workload_to_every_fifth_seed(preempt_lines, seeds):
-    options = ScenarioOptions(preempt_lines=preempt_lines)
+    options = ScenarioOptions(preempt_lines=preempt_lines, long=1)
 
     assert [seed for seed in range(10) if options.scenarios(seed)[-1].workload == "releases"] == seeds
 

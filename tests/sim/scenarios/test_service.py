@@ -224,7 +224,7 @@ def test_scenario_rejects_an_invalid_state_machine_for_the_store(workload, besid
 
 
 def test_saved_scenario_repeats_the_run():
-    scenario = replace(draw_scenario(1, 3, 1.0, workload="service"), preempt_lines=0.0)
+    scenario = replace(draw_scenario(1, 3, 1.0, workload="service", long=1), preempt_lines=0.0)
 
     first, second = run_scenario(scenario), run_scenario(Scenario.from_json(scenario.to_json()))
 
@@ -274,7 +274,7 @@ def test_replay_prints_a_run_of_the_service(capsys):
     ],
 )
 def test_options_select_the_workloads_of_a_run(options, workloads):
-    assert [scenario.workload for scenario in ScenarioOptions(**options).scenarios(1)] == workloads
+    assert [scenario.workload for scenario in ScenarioOptions(**options, long=1).scenarios(1)] == workloads
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Run a few short simulator seeds with random faults, random scheduling policies and all checkers.
+"""Run the beginning of a few long seeds, with random faults, random scheduling policies and all checkers.
 
 ``make simulate`` runs all seeds from 0 upward, for longer. Set ``PYRAFT_SIM_SEEDS=100:400`` to run another
 range here.
@@ -18,7 +18,7 @@ CHOSEN = os.environ.get("PYRAFT_SIM_SEEDS")
 
 @pytest.mark.parametrize("seed", range(*map(int, CHOSEN.split(":"))) if CHOSEN else SMALL)
 def test_seed(seed):
-    result = run_scenario(draw_scenario(seed, seconds=8))
+    result = run_scenario(draw_scenario(seed, seconds=8, long=1))
 
     if result.failure is not None:
         raise result.failure
@@ -27,7 +27,7 @@ def test_seed(seed):
 
 @pytest.mark.parametrize("seed", range(*map(int, CHOSEN.split(":"))) if CHOSEN else (1, 12, 16))
 def test_seed_of_the_service_workload(seed):
-    result = run_scenario(draw_scenario(seed, seconds=5, workload="service"))
+    result = run_scenario(draw_scenario(seed, seconds=5, workload="service", long=1))
 
     if result.failure is not None:
         raise result.failure

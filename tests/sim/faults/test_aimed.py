@@ -1,0 +1,86 @@
+"""Short seeds: how they are drawn, that they pass, and that they find bugs which need an aimed fault."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import count, islice
+from math import inf
+
+import pytest
+
+from pyraft import ConfigError
+from pyraft.core.leader.forwarded import ForwardedCommands
+from pyraft.core.leader.read_index import ReadIndexRounds
+from pyraft.core.leader.transfer import LeadershipTransfer
+from pyraft.core.state.lease_grant import LeaseGrant
+from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
+from pyraft.testing.faults.triggers import Rule, Triggers
+from pyraft.testing.runner.options import ScenarioOptions
+
+
+def drawn(fault, number, **options):
+    scenarios = (draw_scenario(seed, long=0, **options) for seed in count())
+    return islice((s for s in scenarios if [spec.kind for spec in s.faults] == [fault]), number)
+
+
+def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
+    assert 900 < sum(ScenarioOptions(seconds=5).scenario(seed).short for seed in range(1000)) < 1000
+    for options in ({"long": 1}, {"faults": ("crash",)}, {"clients": 2}, {"config": ()}):
+        assert not any(ScenarioOptions(**options).scenario(seed).short for seed in range(20))
+    with pytest.raises(ConfigError, match="long"):
+        draw_scenario(1, long=2)
+
+
+@pytest.mark.parametrize(
+    ("fault", "workload"),
+    [("ambush", "core"), ("ambush", "on-disk"), ("ambush", "service"), ("lasting fault", "core")],
+)
+def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workload):
+    (scenario,) = drawn(fault, 1, workload=workload, servers=3, seconds=1.0)
+    result = run_scenario(scenario)
+
+    assert result.failure is None and result.strikes
+    assert run_scenario(Scenario.from_json(scenario.to_json())).digest == result.digest
+
+
+@pytest.mark.parametrize("servers", [1, 2, 7])
+def test_ambush_works_with_any_number_of_servers(servers):
+    for scenario in drawn("ambush", 3, servers=servers, seconds=1.0):
+        assert run_scenario(scenario).failure is None
+
+
+def test_rule_lets_heartbeats_pass_while_entries_are_lost():
+    with SimCluster(3, 1) as cluster:
+        leader, triggers = cluster.leader(), Triggers(cluster)
+        follower = next(server for server in cluster.servers.values() if server is not leader)
+        triggers.rules.append(Rule([(leader.address, follower.address)], ["entries"], inf))
+        leader.raft.barrier().result(1.0)
+        cluster.run(5.0)
+
+        assert follower.raft.leader_id == leader.id and follower.raft.last_index < leader.raft.last_index
+
+
+def forget_forwarded_requests(self, request, add=ForwardedCommands.add):
+    self._latest.clear()
+    add(self, request)
+
+
+def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
+    return self._state.leader is not None and forbids(self, candidate)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "fault", "invariant"),
+    [
+        (ForwardedCommands, "add", forget_forwarded_requests, "ambush", "I11"),
+        (LeaseGrant, "forbids", forget_grant_with_leader, "ambush", "I13"),
+        (ReadIndexRounds, "fail_all", lambda *_: None, "ambush", "rest"),
+        (LeadershipTransfer, "advance", lambda *_: None, "lasting fault", "I14"),
+    ],
+)
+def test_short_seeds_find_the_bug(monkeypatch, owner, name, bug, fault, invariant):
+    monkeypatch.setattr(owner, name, bug)
+    results = (run_scenario(replace(scenario, preempt_lines=0.0)) for scenario in drawn(fault, 150))
+
+    assert any(result.invariant == invariant for result in results)
