@@ -103,7 +103,8 @@ class Ambush(AimedFault):
         # A disk must not be replaced while the members change.
         self._opening = rng.choice([None, None, None, self._add_nonvoters, self._add_nonvoters, self._wipe])
         baits: list[tuple[Callable[[SimServer], None], Sequence[str]]] = [
-            *[(requests.forward, ("ask", "ask", "ask", "entries"))] * 4,
+            *[(requests.forward, ("ask",))] * 5,
+            (requests.forward, _LOG),
             *[(requests.read, ("read", "read", "heartbeat"))] * 2,
             (lambda server: requests.write(self._leader()), _LOG),
             (requests.transfer, ("timeout now", "timeout now", "vote", "entries", "heartbeat")),
@@ -124,7 +125,7 @@ class Ambush(AimedFault):
         opening, self._opening = self._opening, None
         for server in cluster.servers.values():
             server.clock.drift(1.0 + MAX_DRIFT * rng.choice([-1, 0, 1]))
-        victim = rng.choice([leader, *_others(cluster, leader) * 2])
+        victim = rng.choice([leader, *_others(cluster, leader) * 4])
         # The first read opens the pipelines for direct reads, and the first forwarded command probes the leader.
         self._requests.read(leader)
         if rng.random() < 0.8:
@@ -172,7 +173,9 @@ class Ambush(AimedFault):
         rng = self._rng
         stage = rng.choice(["sent", "received", "answered", "stored" if kind in _STORED else "answered"])
         delay = self._delay() if rng.random() < 0.75 else 0.0
-        ids = self._triggers.wait((kind, stage), rng.choice([0, 0, 0, 0, 1, 2]), delay, timeout)
+        # Only the messages that go to every peer are sure to recur.
+        skips = rng.randrange(3) if rng.random() < (0.5 if kind in ("heartbeat", *_LOG) else 0.1) else 0
+        ids = self._triggers.wait((kind, stage), skips, delay, timeout)
         return [self._cluster.servers[id] for id in ids]
 
     def _pass_by(self, server: SimServer) -> None:
@@ -184,14 +187,16 @@ class Ambush(AimedFault):
         is_behind = rng.random() < 0.5
         if is_behind:
             self._add_rule(_others(cluster), [server], _LOG, inf)
-        if rng.random() < 0.3:
+        if rng.random() < 0.4:
             self._add_rule([leader], _others(cluster), _LOG, inf)
         bait, involved = self._lure(server)
         if rng.random() < 0.25:
             self._deal(involved)
         cluster.scheduler.sleep(rng.choice([0.0, 0.003, _ROUND_TRIPS]))
         if rng.random() < 0.8 and bait != self._unseat:
-            rng.choice([self._depose, self._depose, self._depose, self._transfer, self._kill_leader])(server)
+            # A transfer needs a target that has the entire log.
+            change = self._kill_leader if self._triggers.rules else self._transfer
+            rng.choice([self._depose, self._depose, change])(server)
         if rng.random() < 0.4:
             rng.choice([bait, self._requests.forward])(server)
         if is_behind and rng.random() < 0.7:
