@@ -427,7 +427,7 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
     drawn_servers, roll = rng.choice([3, 3, 3, 3, 4, 5, 5]), rng.random()
     scenario = replace(scenario, servers=servers or drawn_servers, preempt_lines=0.0, short=True)
     if roll < (0.4 if is_service else _EXCERPT_PROBABILITY):
-        return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.6)
+        return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
     if roll > 1 - _LASTING_PROBABILITY and not is_service:
         faults = (FaultSpec(Lasting.name, 0.01, 1.0, only=(0,)),)

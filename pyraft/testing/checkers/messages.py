@@ -115,7 +115,8 @@ class MessageChecker:
         if replication is None or len(seen.former_disk.logs) > 1:  # A grant is lost with the disk.
             return
         remaining = replication.lease_granted_until - leader.clock.read() - leader.clock.slept
-        if remaining > 0 and not leader.raft._node.context.leadership.is_lease_revoked:
+        leadership = leader.raft._node.context.leadership
+        if remaining > 0 and leadership is not None and not leadership.is_lease_revoked:
             self._on_violation(
                 "I13",
                 f"{voter} voted for {request.header.id}, but {leader.id} relies on its lease grant for "

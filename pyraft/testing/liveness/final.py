@@ -34,7 +34,8 @@ _READ_TIMEOUT = 10.0  # Virtual seconds, on a healthy cluster.
 # Virtual seconds. A log may have thousands of entries that are compacted one at a time.
 _QUIESCENCE_TIMEOUT = 10.0
 _POLL_INTERVAL = 0.02
-_IDLE_ELECTIONS = 20  # Election timeouts that an idle cluster gets in addition, to recover from faults.
+# Further election timeouts for recovery. Without pre-votes, servers that cannot win may spoil dozens of terms.
+_IDLE_ELECTIONS = 100
 _BARRIER_TIMEOUT = 3.0
 _MINIMAL_LIMITS: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "max_uncommitted_entries": 1}
 
