@@ -32,11 +32,11 @@ from ..fsm import FSM
 from ..runtime.limits import Limits
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
-from .faults.aimed import Ambush
+from .faults.aimed.ambush import Ambush
+from .faults.aimed.lasting import Lasting
 from .faults.base import Fault
 from .faults.corner_cases import CrashAtPoint
 from .faults.episodes import Episodes
-from .faults.lasting import Lasting
 from .faults.lease import DriftingLease
 from .faults.process import Crash
 from .faults.profiles import (

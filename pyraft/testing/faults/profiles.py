@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from ...errors import ConfigError
 from . import disk, election, membership, network, process, replication, restore, snapshot, threads
-from .aimed import Ambush
+from .aimed.ambush import Ambush
+from .aimed.lasting import Lasting
 from .base import Fault
 from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders, MinimalStore
 from .episodes import Episodes
 from .foreign_logs import DifferingEntry, OtherClustersDisk
-from .lasting import Lasting
 from .lease import LEASE_FAULTS, DriftingLease
 from .recovering import LostMajority
 

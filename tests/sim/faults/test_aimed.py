@@ -14,7 +14,7 @@ from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
-from pyraft.testing.faults.triggers import Rule, Triggers
+from pyraft.testing.faults.aimed.triggers import Rule, Triggers
 from pyraft.testing.runner.options import ScenarioOptions
 
 

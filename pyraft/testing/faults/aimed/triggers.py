@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import NamedTuple
 
-from ... import messages
-from ...messages import AnyRequest, AnyResponse
-from ..cluster import SimCluster
-from ..sim.disk import StoredSnapshot, Transaction
-from ..sim.runtime import SimSignal
+from .... import messages
+from ....messages import AnyRequest, AnyResponse
+from ...cluster import SimCluster
+from ...sim.disk import StoredSnapshot, Transaction
+from ...sim.runtime import SimSignal
 
 _KIND_OF = {
     messages.AskRequest: "ask",

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from math import inf
 
-from ..cluster import SimServer
-from ..liveness.lasting import MAX_MESSAGE_BYTES, SLOW_FAULTS, SLOW_SECONDS, LastingFault, inject, patience_of
-from ..sim.violation import Violation
-from ..sim_kv import kv_inside
-from .aimed import AimedFault
-from .targeted import _others
+from ...cluster import SimServer
+from ...liveness.lasting import (
+    MAX_MESSAGE_BYTES,
+    SLOW_FAULTS,
+    SLOW_SECONDS,
+    LastingFault,
+    inject,
+    patience_of,
+)
+from ...sim.violation import Violation
+from ...sim_kv import kv_inside
+from ..targeted import _others
+from .base import AimedFault
 
 _HUNG_MAIN = "a hung main thread"
 _NETWORK_FAULTS = (LastingFault.SLOW_LINKS, LastingFault.LARGE_MESSAGES_LOST)
