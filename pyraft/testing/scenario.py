@@ -448,7 +448,7 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
     client = ClientSpec(0.5 / timeout, keys=2, forward=rng.random() < 0.5)
     return replace(
         scenario,
-        seconds=min(scenario.seconds, 1.0 if is_service else 12 * timeout),
+        seconds=min(scenario.seconds, (5 if is_service else 12) * timeout),
         config=scenario.config | config,
         clients=scenario.clients if is_service else (client,),
         faults=(FaultSpec(Ambush.name, timeout / 4, 0.001),),

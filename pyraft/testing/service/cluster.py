@@ -80,8 +80,8 @@ class ServiceCluster(SimCluster):
         if draw_command is not None:
             raise ConfigError("the service workload draws its own commands; omit draw_command")
         role, number = self._roles[len(self.actors) % len(self._roles)], len(self.actors) + 1
-        if self.beside:
-            left_out = _UntilEnabled(self, left_out)
+        if self.beside or self._is_short:
+            left_out = _Skipped(self, left_out)
         actor = role(self, self.records, self.resolve, number, rate, keys, burst, left_out, haste)
         self.actors.append(actor)
         self._tasks.append(actor.task)
@@ -279,15 +279,16 @@ class ServiceCluster(SimCluster):
         super()._stop_threads()
 
 
-class _UntilEnabled(Container[int]):
-    """The operations to skip: those in ``left_out``, and all others until the leader has enabled the store."""
+class _Skipped(Container[int]):
+    """The operations to skip: ``left_out``, and all until the store is enabled or while a short run is idle."""
 
     def __init__(self, cluster: ServiceCluster, left_out: Container[int]) -> None:
         self._cluster = cluster
         self._left_out = left_out
 
     def __contains__(self, number: object) -> bool:
-        return number in self._left_out or not self._cluster.is_store_enabled()
+        is_idle = self._cluster._is_short and self._cluster.clients_wait
+        return number in self._left_out or is_idle or not self._cluster.is_store_enabled()
 
 
 def _write_marker(actor: Actor) -> None:

@@ -73,7 +73,8 @@ class Ambush(AimedFault):
         if opening is not None and len(cluster.servers) >= 3:
             opening(leader)
         self._is_striking = cluster.network.is_tampered_with = True
-        cluster.clients_wait = rng.random() < 0.5
+        # The service workload has no such clients, and only its applications can write.
+        cluster.clients_wait = rng.random() < 0.5 and bool(cluster.clients)
         if rng.random() < 0.65:
             self._pass_by(victim)
         else:
