@@ -96,9 +96,15 @@ class Candidate:
         reject_proposals(node)  # an earlier role may have consumed their notification
         self._duplicate_check.poll()
         transition = self._start_round()
+        retry_at = node.runtime.now() + node.config.heartbeat_timeout / 4
         while transition is None:
-            event = node.next_event(self._deadline)
+            # A voter that had not yet noticed the leader's exit may be waiting for others to campaign first.
+            retries = self._is_pre_vote and self._settles_rivalry and self._rejections and retry_at
+            event = node.next_event(retry_at if retries else self._deadline)
             match event:
+                case None if retries:
+                    retry_at = 0.0
+                    self._request_missing_votes()
                 case None:
                     probe_peers(node)
                     return Transition(RoleName.CANDIDATE)
