@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:
 	@echo 'make demo         run three servers, stop the leader, and watch the failover'
 	@echo 'make test         run the quick tests in two minutes (ARGS="-k election -x" is passed to pytest)'
-	@echo 'make test-slow    run all other tests (about twelve minutes)'
+	@echo 'make test-slow    run all other tests (about 15 minutes)'
 	@echo 'make test-all     run both parts'
 	@echo 'make test-fast    run the unit tests and a few simulated seeds (about a minute)'
 	@echo 'make test-tcp     run the integration tests over TCP (two minutes)'
