@@ -45,7 +45,7 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["589908f", "f95b1a6c"])
+@pytest.mark.parametrize("release", ["589908f", "f95b1a6c", "25136759"])
 def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
     """Each client command is applied exactly once, whichever version the leader runs."""
     old, ports = code_of(release), free_ports(6)

@@ -172,3 +172,11 @@ def test_garbage_closes_the_connection_and_uses_bounded_memory(garbage):
             tracemalloc.stop()
         assert peak < 4 * 1024 * 1024
         leader.raft.apply(b"still here").result(30)
+
+
+def test_the_largest_size_probe_gets_a_response(cluster, non_member):
+    """An error would count as a lost packet."""
+    server = cluster.members["n1"]
+    probe = AppendEntriesRequest(RpcHeader("n1", server.address), 0, 1, 1, outcomes=b"\xff" * 9000)
+
+    assert not non_member.call(Server("n1", server.address), probe, 30).success
