@@ -13,6 +13,7 @@ These functions need no running server, and hold only one chunk of the file in m
 from __future__ import annotations
 
 import errno
+import glob  # noqa: F401  (otherwise pathlib imports it on a background thread, from Python 3.15)
 import io
 import json
 import os
