@@ -130,14 +130,16 @@ def test_edit_must_match_exactly_once():
 
 
 @pytest.mark.slow
-def test_mutant_is_caught_within_a_few_seeds():
+@pytest.mark.parametrize(("short_seeds", "length"), [(0, "long"), (20, "short")])
+def test_mutant_is_caught_within_a_few_seeds(short_seeds, length):
     name = "adopted-term-not-saved"  # One mutant is enough here, because `make mutants` runs them all.
-    runner = Runner([named(name)], max_seeds=20, seconds=1.0, jobs=1)
+    runner = Runner([named(name)], max_seeds=20, short_seeds=short_seeds, seconds=1.0, jobs=1)
     runner.records[name].tried = QUICK_SEED
 
     runner.run()
 
     assert runner.records[name].caught is not None
+    assert runner.records[name].length == length
 
 
 @pytest.mark.slow
@@ -145,10 +147,11 @@ def test_harmless_mutant_is_not_caught():
     harmless = Mutant(
         "harmless", "core/state/node_state.py", "import struct\n", "import struct  # as before\n", "nothing"
     )
-    runner = Runner([harmless], max_seeds=QUICK_SEED + 1, seconds=1.0, jobs=1)
+    runner = Runner([harmless], max_seeds=QUICK_SEED + 1, short_seeds=2, seconds=1.0, jobs=1)
     runner.records["harmless"].tried = QUICK_SEED
 
     runner.run()
 
     record = runner.records["harmless"]
     assert (record.caught, record.tried, record.calm) == (None, QUICK_SEED + 1, True)
+    assert record.tried_short == 2

@@ -29,6 +29,7 @@ def main(arguments: list[str]) -> int:
     runner = Runner(
         mutants,
         max_seeds=options.seeds,
+        short_seeds=options.short_seeds,
         jobs=options.jobs,
         state=options.state,
         limit=limit,
@@ -44,7 +45,13 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--threads", action="store_true", help="run only the concurrency mutants")
     parser.add_argument("--list", action="store_true", help="print the catalogue and exit")
     parser.add_argument(
-        "--seeds", type=int, default=2000, help="maximum seeds per mutant (default: %(default)s)"
+        "--seeds", type=int, default=2000, help="maximum long seeds per mutant (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--short-seeds",
+        type=int,
+        default=100,
+        help="maximum short seeds to try first, in half of a mutant's time (default: %(default)s)",
     )
     parser.add_argument("--jobs", type=int, default=2, help="parallel workers (default: %(default)s)")
     parser.add_argument(

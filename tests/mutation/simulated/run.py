@@ -1,8 +1,9 @@
 """Run each mutant until the simulator catches it, and report how many seeds that took.
 
-The first round gives each mutant a few seeds, and later rounds give the survivors more, so most of the time
-goes to the mutants that are hard to catch. Results are saved after every step, and the next run resumes from
-them. Changing the library or a mutant invalidates the affected results.
+The first round gives each mutant the short seeds, which are cheap, and then a few long ones. Later rounds give
+the survivors more long seeds, so most of the time goes to the mutants that are hard to catch. Results are saved
+after every step, and the next run resumes from them. Changing the library or a mutant invalidates the affected
+results.
 """
 
 from __future__ import annotations
@@ -46,8 +47,10 @@ class Record:
 
     Attributes:
         digest: The digest of the library and the mutant that these results apply to.
-        tried: The number of seeds that have been run, starting from seed 0.
+        tried: The number of long seeds that have been run, starting from seed 0.
+        tried_short: The same for short seeds.
         caught: The seed that caught the mutant, or None if no seed has.
+        length: Whether that seed was "short" or "long".
         failure: The ID of the violated invariant, or the kind of failure if no invariant was violated.
         text: The first line of the failure message.
         seconds: The wall-clock time, summed over all workers.
@@ -60,7 +63,9 @@ class Record:
 
     digest: str
     tried: int = 0
+    tried_short: int = 0
     caught: int | None = None
+    length: str = ""
     failure: str = ""
     text: str = ""
     seconds: float = 0.0
@@ -72,10 +77,6 @@ class Record:
     @property
     def is_open(self) -> bool:
         return self.caught is None and not self.broken
-
-    @property
-    def seeds_needed(self) -> int | None:
-        return None if self.caught is None else self.caught + 1
 
 
 class Runner:
@@ -90,6 +91,7 @@ class Runner:
         mutants: Sequence[Mutant],
         *,
         max_seeds: int = 2000,
+        short_seeds: int = 0,
         seconds: float = SECONDS,
         jobs: int = 2,
         state: Path | None = None,
@@ -99,18 +101,20 @@ class Runner:
         """Load the results that an earlier run saved to ``state``.
 
         Args:
+            short_seeds: The most short seeds to try first. They get up to half of ``limit_each``.
             seconds: The virtual duration of each seed.
             limit: The wall-clock seconds after which no new work is started.
             limit_each: The wall-clock seconds after which no new work is started for a mutant.
         """
         self._mutants = {mutant.name: mutant for mutant in mutants}
         self._max_seeds = max_seeds
+        self._short_seeds = short_seeds
         self._seconds = seconds
         self._jobs = jobs
         self._limit_each = limit_each
         self._state = state
         self._deadline = None if limit is None else monotonic() + limit
-        self._unchanged: dict[tuple[str, int], str] = {}
+        self._unchanged: dict[tuple[str, str, int], str] = {}
         self._lock = Lock()
         self._slots: SimpleQueue[int] = SimpleQueue()
         for slot in range(jobs):
@@ -141,7 +145,7 @@ class Runner:
 
     def _check_the_original(self) -> None:
         """Raise SystemExit unless a worker can run a seed with the unmodified library."""
-        for result in self._run_worker("original", "seeds", QUICK_SEED, QUICK_SEED + 1):
+        for result in self._run_worker("original", "long", QUICK_SEED, QUICK_SEED + 1):
             if result["failure"] and not result["detected"]:
                 raise SystemExit(f"the library cannot be simulated even without a mutant: {result['text']}")
 
@@ -155,57 +159,67 @@ class Runner:
         record = self.records[name]
         if record.calm is None and self._has_time():
             record.calm = self._is_calm(name)
-        while (
-            record.is_open and record.tried < end and record.seconds < self._limit_each and self._has_time()
-        ):
-            self._try_seeds(name, record, min(end, record.tried + 5))
+        # The releases workload has no short scenarios.
+        short_end = 0 if self._mutants[name].workload == "releases" else self._short_seeds
+        while record.is_open and self._has_time():
+            if record.tried_short < short_end and record.seconds < self._limit_each / 2:
+                seeds = range(record.tried_short, short_end)
+                record.tried_short = self._try_seeds(name, "short", seeds, self._limit_each / 2)
+            elif record.tried < end and record.seconds < self._limit_each:
+                seeds = range(record.tried, min(end, record.tried + 5))
+                record.tried = self._try_seeds(name, "long", seeds, self._limit_each)
+            else:
+                break
             self._write()
         if record.broken:
             _print(f"BROKEN  {name}: {record.broken}")
         elif record.caught is not None:
-            _print(f"caught  {name}: seed {record.caught}, {record.failure}: {record.text}")
+            _print(f"caught  {name}: {record.length} seed {record.caught}, {record.failure}: {record.text}")
         elif record.tried >= end:
-            _print(f"escaped {name}: not caught after {record.tried} seeds")
+            _print(f"escaped {name}: not caught after {record.tried} long seeds")
 
-    def _try_seeds(self, name: str, record: Record, end: int) -> None:
-        """Run the seeds before ``end``, stopping at the first failure."""
+    def _try_seeds(self, name: str, length: str, seeds: range, limit: float) -> int:
+        """Run ``seeds`` until one fails or the mutant has used ``limit`` seconds, and return the next seed."""
+        record = self.records[name]
         started, workload = monotonic(), self._mutants[name].workload
         # Read all results first, because confirming a failure needs this worker's slot.
-        for result in list(self._run_worker(name, "seeds", record.tried, end, workload)):
+        results = self._run_worker(name, length, seeds.start, seeds.stop, workload, limit - record.seconds)
+        for result in list(results):
             seed, failure = result["seed"], result["failure"]
             if failure and (error := reference_error(result["traceback"])):
                 record.broken = error
             elif failure and not result["detected"]:
-                record.odd[str(seed)] = f"{failure}: {result['text']}"
+                record.odd[f"{seed} ({length})"] = f"{failure}: {result['text']}"
             elif failure:
-                shared = self._fails_without(seed, workload)
+                shared = self._fails_without(length, seed, workload)
                 if shared:
-                    record.shared[str(seed)] = shared
-                    _print(f"seed {seed} also fails without {name}: {shared}")
+                    record.shared[f"{seed} ({length})"] = shared
+                    _print(f"{length} seed {seed} also fails without {name}: {shared}")
                 else:
                     record.caught, record.failure, record.text = seed, failure, result["text"]
-            record.tried = seed + 1
+                    record.length = length
         record.seconds += monotonic() - started
+        return seed + 1
 
-    def _fails_without(self, seed: int, workload: str) -> str:
+    def _fails_without(self, length: str, seed: int, workload: str) -> str:
         """Return the failure of the unmodified library with this seed, or "" if it passes."""
-        if (workload, seed) not in self._unchanged:  # The same few seeds catch most mutants.
-            result = list(self._run_worker("original", "seeds", seed, seed + 1, workload))
-            self._unchanged[workload, seed] = (
+        if (workload, length, seed) not in self._unchanged:  # The same few seeds catch most mutants.
+            result = list(self._run_worker("original", length, seed, seed + 1, workload))
+            self._unchanged[workload, length, seed] = (
                 f"{result[0]['failure']}: {result[0]['text']}" if result[0]["failure"] else ""
             )
-        return self._unchanged[workload, seed]
+        return self._unchanged[workload, length, seed]
 
     def _is_calm(self, name: str) -> bool:
         return any(result.get("calm") for result in self._run_worker(name, "calm", 0, 0))
 
     def _run_worker(
-        self, name: str, mode: str, first: int, end: int, workload: str = "core"
+        self, name: str, mode: str, first: int, end: int, workload: str = "core", limit: float = inf
     ) -> Iterator[dict[str, Any]]:
         """Run a worker and yield its results, or a synthetic failure if it exits or hangs without any."""
         copy = self._folder / name
         arguments = [str(copy), mode] + (
-            [] if mode == "calm" else [str(first), str(end), str(self._seconds), workload]
+            [] if mode == "calm" else [str(first), str(end), str(self._seconds), workload, str(limit)]
         )
         with self._slot() as slot:
             environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONHASHSEED": "0", "WORKER": str(slot)}
@@ -231,7 +245,7 @@ class Runner:
                     process.stdout.close()
                 if process.stderr:
                     process.stderr.close()
-        if mode == "seeds" and last < first:
+        if mode != "calm" and last < first:
             yield from self._no_output_failure(process.returncode, first, errors)
 
     @staticmethod
@@ -269,14 +283,14 @@ def report(runner: Runner) -> bool:
     """Print the results table and return whether every mutant was caught."""
     records = runner.records
     width = max(len(name) for name in records)
-    print(f"\n{'mutant':{width}}  {'seeds':>6}  {'seconds':>7}  {'calm':4}  caught by")
+    print(f"\n{'mutant':{width}}  {'short':>5}  {'long':>5}  {'seconds':>7}  {'calm':4}  caught by")
     for name, record in records.items():
-        seeds = str(record.seeds_needed) if record.caught is not None else f">{record.tried}"
+        seeds = f"{record.tried_short:5}  {record.tried:5}"
         calm = {True: "yes", False: "no", None: "?"}[record.calm]
         how = f"{record.failure}: {record.text}" if record.caught is not None else "ESCAPED"
         how = "BROKEN" if record.broken else how
-        print(f"{name:{width}}  {seeds:>6}  {record.seconds:7.1f}  {calm:4}  {how[:110]}")
-    needed = [r.seeds_needed if r.seeds_needed is not None else r.tried for r in records.values()]
+        print(f"{name:{width}}  {seeds}  {record.seconds:7.1f}  {calm:4}  {how[:110]}")
+    needed = [r.tried_short + r.tried for r in records.values()]
     escaped = [name for name, record in records.items() if record.is_open]
     broken = [name for name, record in records.items() if record.broken]
     calm_count = sum(record.calm is True for record in records.values())

@@ -1,6 +1,6 @@
 """Run seeds against one copy of the library, which must be first on the import path.
 
-    PYTHONPATH=<copy> python worker.py <copy> seeds <first> <end> <seconds> <workload>
+    PYTHONPATH=<copy> python worker.py <copy> short|long <first> <end> <seconds> <workload> <limit>
     PYTHONPATH=<copy> python worker.py <copy> calm
 
 The worker prints one line of JSON per seed and exits after the first failure. It is run as a script rather
@@ -17,6 +17,7 @@ import signal
 import sys
 import traceback
 from pathlib import Path
+from time import monotonic
 
 import pyraft
 from pyraft.errors import RaftError
@@ -32,13 +33,14 @@ _DETECTED = (Violation, SimulationError, TimeoutError, RaftError)
 _MAX_CPU_SECONDS = 90.0  # CPU seconds per seed, many times what any seed needs.
 
 
-def run_seeds(first: int, end: int, seconds: float, workload: str) -> None:
-    """Run the long scenarios of the seeds in ``range(first, end)`` until one fails."""
+def run_seeds(first: int, end: int, seconds: float, workload: str, limit: float, long: int) -> None:
+    """Run the seeds in ``range(first, end)`` until one fails or ``limit`` wall-clock seconds have passed."""
+    deadline = monotonic() + limit
     for seed in range(first, end):
         # Limit CPU time, which does not depend on the machine's load. The signal terminates the process.
         signal.setitimer(signal.ITIMER_PROF, _MAX_CPU_SECONDS)
         try:
-            failure = run_scenario(draw_scenario(seed, seconds=seconds, workload=workload, long=1)).failure
+            failure = run_scenario(draw_scenario(seed, seconds=seconds, workload=workload, long=long)).failure
         except _DETECTED as raised:  # The cluster failed to start.
             failure = raised
         _print_result(
@@ -48,7 +50,7 @@ def run_seeds(first: int, end: int, seconds: float, workload: str) -> None:
             text="" if failure is None else _first_line(failure),
             traceback="" if failure is None else "".join(traceback.format_exception(failure)),
         )
-        if failure is not None:
+        if failure is not None or monotonic() >= deadline:
             return
 
 
@@ -99,7 +101,7 @@ def main(arguments: list[str]) -> None:
     if mode == "calm":
         run_calm()
     else:
-        run_seeds(int(rest[0]), int(rest[1]), float(rest[2]), rest[3])
+        run_seeds(int(rest[0]), int(rest[1]), float(rest[2]), rest[3], float(rest[4]), int(mode == "long"))
 
 
 if __name__ == "__main__":
