@@ -129,12 +129,11 @@ def test_watch_converges_to_the_store_despite_a_small_history(tmp_path):
             if number % 100 == 0:
                 last.result()
         end = client.put("w/end", b"").result()
-        for changes in watch:
+        while "w/end" not in table:
+            changes = watch._stream.next().result(WAIT_TIMEOUT)
             table = dict(changes.puts) if changes.is_whole else table | changes.puts
             for key in changes.deletes:
                 table.pop(key, None)
-            if "w/end" in table:
-                break
         assert table["w/end"].revision == end
         assert [table[key] for key in sorted(table)] == client.list("w/").result()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import ExitStack
 from math import inf
 
@@ -81,3 +82,26 @@ def test_watch_and_lock_waiter_fail_over_from_a_removed_member(servers, role):
         assert watch._stream.next().result(WAIT_TIMEOUT).puts["x"].value == b"2"
         hold.release().result()
         waiting.result(WAIT_TIMEOUT).release().result()
+
+
+def test_watch_fails_over_from_a_member_that_knows_the_leader_but_cannot_catch_up(servers, monkeypatch):
+    monkeypatch.setattr(watching, "_CONTACT_TIMEOUT", 0.5)
+    client, _ = listener_at(servers, "follower")
+    is_stuck, may_continue = threading.Event(), threading.Event()
+
+    def block_the_state_machine():
+        is_stuck.set()
+        may_continue.wait()
+
+    with client, client.watch("x") as watch, ExitStack() as stack:
+        stack.callback(may_continue.set)
+        assert next(watch).puts == {}
+        stuck = next(one for one in servers if one._app.gateway.requests.watchers)
+        healthy = next(one for one in servers if one is not stuck)
+        stuck.fsm.fsm.subscribe(block_the_state_machine)
+        send_http(healthy, "PUT", "/v1/keys/other", b"1")
+        assert is_stuck.wait(WAIT_TIMEOUT)
+
+        send_http(healthy, "PUT", "/v1/keys/x", b"2")
+
+        assert watch._stream.next().result(WAIT_TIMEOUT).puts["x"].value == b"2"

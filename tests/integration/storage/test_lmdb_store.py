@@ -1058,11 +1058,10 @@ def test_small_appends_go_to_journal_and_survive_kill(path, tmp_path):
 
 def test_full_journal_is_moved_to_database_with_overflowing_batch(path, tmp_path):
     store = LMDBStore(path, sync=False)
-    index = 0
-    while store.stats()["journal_bytes"] or not index:
-        index += 1
+    overflowing = 512 * KIB // 4096
+    for index in range(1, overflowing + 1):
         store.store_logs(entries(index, index))
-    assert index == 512 * KIB // 4096
+        assert (store.stats()["journal_bytes"] == 0) == (index == overflowing)
     store.store_logs(entries(index + 1, index + 1))
     assert store.stats()["journal_bytes"] == 4096
 
@@ -1186,7 +1185,13 @@ def test_reader_fails_when_disk_state_is_unknown(path, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         store.delete_range(5, 5)
     monkeypatch.undo()
+    read, attempts = store._environment.read, itertools.count()
 
+    def read_a_few_times(work):
+        assert next(attempts) < 100, "the reader keeps retrying"
+        return read(work)
+
+    monkeypatch.setattr(store._environment, "read", read_a_few_times)
     with pytest.raises(StorageError, match="an earlier write to .* failed.*Restart the server"):
         store.get_logs(1, 5, 1 << 20)
     store.close()

@@ -153,7 +153,7 @@ LAGGING_WATCHES = Suite(
             "empty-full-snapshot-not-sent",
             "server/http/watch.py",
             "(changes.is_full or changes.puts",
-            "(changes.puts",
+            "(snapshot and len(snapshot._cells) or changes.puts",
         ),
     ),
 )

@@ -10,6 +10,7 @@ INTERRUPTED_RESTORES = Suite(
         "tests/paper/test_section_7_log_compaction.py",
         "tests/unit/snapshots/test_meta_json.py",
         "tests/sim/scenarios/test_restore.py",
+        "tests/unit/core/test_replicator.py",
     ),
     (
         (

@@ -143,12 +143,6 @@ KEY_VALUE_STORE = Suite(
             "",
         ),
         (
-            "change-buffer-floor-too-low",
-            "store/changes.py",
-            "self._floor = self._indexes[self._first]",
-            "self._floor = self._indexes[self._first] - 1",
-        ),
-        (
             "cursor-survives-restore",
             "store/changes.py",
             "max(self._floor, self._first_command)",
@@ -274,6 +268,12 @@ LARGE_STATES = Suite(
             "store/semaphores.py",
             "sorted_in_pieces(semaphore.free)",
             "sorted(semaphore.free)",
+        ),
+        (
+            "change-buffer-floor-too-low",
+            "store/changes.py",
+            "self._floor = self._indexes[self._first]",
+            "self._floor = self._indexes[self._first] - 1",
         ),
         ("oversized-change-is-skipped", "store/changes.py", "= index, 0, 0", "= self._floor, 0, 0"),
         (

@@ -168,6 +168,7 @@ def test_report_survives_the_loss_of_the_diverged_leader():
     with Story() as story:
         report = story.fail_on(story.leader)
         story.cluster.run_until(lambda: story.leader.raft.status().divergences, 3)
+        assert story.reports() == {(report,)}  # The leader reports last, because its report may stop it.
         story.cluster.crash(story.leader)
         story.cluster.leader()
 

@@ -64,9 +64,12 @@ def test_isolated_leader_gets_no_second_grace_period():
         assert leader.raft.state is not RaftState.LEADER
 
 
-def test_isolated_leader_that_was_not_paused_gets_no_grace_period():
+@pytest.mark.parametrize("leading", [0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7])
+def test_isolated_leader_that_was_not_paused_gets_no_grace_period(leading):
+    """The time that a grace period would add depends on when the last response arrives between two checks."""
     with SimCluster(3, seed=1, config=Config()) as cluster:
         leader = cluster.leader()
+        cluster.run(leading)
         isolate(cluster, leader)
 
         cluster.run(1.05 * cluster.config.heartbeat_timeout)

@@ -9,6 +9,7 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
+from pyraft.core.replication.progress import PeerProgress
 from pyraft.core.replication.replicator import Replicator
 from pyraft.core.rules.election import LogPosition
 from pyraft.core.state.events import PeerMatched
@@ -17,7 +18,7 @@ from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import TransportError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
-from pyraft.messages import AppendEntriesResponse, InstallSnapshotResponse, RpcHeader
+from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotResponse, RpcHeader
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.snapshots import SnapshotMeta
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -879,6 +880,19 @@ def test_hint_before_leaders_first_entry_is_followed_in_one_step(start):
     eventually(lambda: peer.pipelines, "a pipeline is opened")
 
     assert peer.asked[:2] == [70, 20]
+
+
+def test_end_of_the_log_is_probed_if_the_peer_has_a_later_snapshot_of_an_earlier_term():
+    """Only an entry of a later term proves to the peer that its restore was never committed."""
+    replication = PeerReplication(Server("n2", "n2.test:1"), Leadership(2, 0, Config(local_id="n1")), 0.0, 4)
+    progress = PeerProgress(replication, node_log("11122"))
+
+    progress.on_rejected(
+        AppendEntriesRequest(LEADER, 2, prev_log_entry=3, prev_log_term=1),
+        AppendEntriesResponse(FOLLOWER, 2, 50, False, True, hint_index=50, hint_term=1),
+    )
+
+    assert progress.next == 6
 
 
 def test_no_inline_send_while_reachable_notification_is_pending(parked):
