@@ -6,6 +6,7 @@ import gc
 from collections import Counter, deque
 from functools import partial
 from math import inf
+from statistics import mean
 
 import pytest
 
@@ -119,7 +120,8 @@ def test_sudden_burst_of_slow_custom_commands_has_no_unknown_outcome(service, mo
     assert applied >= 70
 
 
-def test_overload_with_very_slow_commands_leaves_few_outcomes_unknown(service):
+def overload_with_very_slow_commands(service):
+    """Send writes at twice the capacity, and return the number of successes and of unknown outcomes."""
     clients, writes = [service.connect() for _ in range(8)], []
     service.slow_down(0.5)
 
@@ -132,9 +134,24 @@ def test_overload_with_very_slow_commands_leaves_few_outcomes_unknown(service):
     service.run(10.5)
 
     errors = Counter(type(future.exception(0)) for future in writes)
-    # A command that is sent shortly before its deadline can still time out in flight.
-    assert errors[type(None)] + errors[NotAppliedError] >= 118
-    assert errors[type(None)] >= 60
+    return errors[type(None)], len(writes) - errors[type(None)] - errors[NotAppliedError]
+
+
+@pytest.mark.slow
+def test_overload_with_very_slow_commands_leaves_few_outcomes_unknown(monkeypatch):
+    monkeypatch.setattr("pyraft.testing.service.frontend.Store", SlowStore)
+    runs = []
+    for seed in range(1, 9):
+        with Service(3, seed, Config()) as service:
+            service.prepare()
+            succeeded, unknown = overload_with_very_slow_commands(service)
+            assert succeeded <= service.count() <= succeeded + unknown
+            runs.append((succeeded, unknown))
+
+    # A command that is sent shortly before its deadline can still time out in flight. The schedule decides how
+    # many do: about 2 on average, or about 7 if the leader rejects the retries of applied commands.
+    assert mean(unknown for _, unknown in runs) <= 4, runs
+    assert mean(succeeded for succeeded, _ in runs) >= 60, runs
 
 
 def test_new_client_of_a_stalled_member_finds_the_others(service):
