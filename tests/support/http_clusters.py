@@ -22,11 +22,10 @@ def running(root, size=3, each=lambda id: {}, **options):
                     root / id,
                     id=id,
                     address=address,
-                    clients="127.0.0.1:0",
                     bootstrap=members,
                     config=config(1.0),
                     **options,
-                    **each(id),
+                    **{"clients": "127.0.0.1:0", **each(id)},
                 )
             )
             for id, address in members.items()
@@ -37,6 +36,21 @@ def running(root, size=3, each=lambda id: {}, **options):
             # If the request is refused, the timeout still starts an election.
             servers[0].raft.campaign().exception(WAIT_TIMEOUT)
         yield servers
+
+
+def agreed_leader(servers):
+    """Wait until all servers name the same leader, and return it."""
+
+    def find():
+        named = {server.raft.leader_id for server in servers}
+        return [server for server in servers if named == {server.raft.status().id}]
+
+    return eventually(find, "the servers agree on a leader")[0]
+
+
+def any_follower(servers):
+    leader = agreed_leader(servers)
+    return next(server for server in servers if server is not leader)
 
 
 class HttpResult:

@@ -44,7 +44,11 @@ def test_an_empty_server_does_not_hold_a_request_for_its_future_cluster(tmp_path
 @pytest.mark.slow
 def test_only_a_configured_address_may_lead_to_another_cluster(tmp_path):
     with ExitStack() as stack:
-        with running(tmp_path / "ours", 2) as (configured, discovered):
+        # The ports are used twice. In between, the kernel could give an ephemeral port to another process.
+        with running(tmp_path / "ours", 2, lambda id: {"clients": f"127.0.0.1:{free_ports(1)[0]}"}) as (
+            configured,
+            discovered,
+        ):
             client = stack.enter_context(Client(configured.clients, timeout=WAIT_TIMEOUT))
             client.get("a").result()
             eventually(lambda: len(client._context.endpoints.all) == 2, "the client knows both members")

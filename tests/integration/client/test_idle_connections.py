@@ -10,7 +10,7 @@ from pyraft.client.context import ClientRuntime
 from pyraft.client.http.endpoints import parse_endpoints
 from pyraft.client.http.transport import HttpRequest, SocketTransport
 from pyraft.errors import NotDeliveredError
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.scripted_http import Mock
 
 PROBE, WRITE = "/v1/health", "/write"
@@ -42,7 +42,7 @@ def connected(responds):
 def test_a_forgotten_connection_is_replaced_before_the_request_is_sent():
     with connected(lambda paths: len(paths) == 1) as (write, connections, _):
         write(idle=60)
-        assert [*connections] == [[WRITE, PROBE], [WRITE]]
+        eventually(lambda: [*connections] == [[WRITE, PROBE], [WRITE]], "the write used a new connection")
 
 
 @pytest.mark.slow
@@ -68,10 +68,11 @@ def test_a_slow_first_response_does_not_make_the_probe_as_patient():
     delays = iter([1.2, 3.0])
     with connected(responds) as (write, connections, _):
         write(idle=60)
-        assert [*connections] == [[WRITE, PROBE], [WRITE]]
+        eventually(lambda: [*connections] == [[WRITE, PROBE], [WRITE]], "the write used a new connection")
 
 
-def test_an_interrupt_during_the_probe_cancels_the_request():
+def test_an_interrupt_during_the_probe_cancels_the_request(monkeypatch):
+    monkeypatch.setattr("pyraft.client.http.transport._MIN_PROBE_SECONDS", WAIT_TIMEOUT)
     with connected(lambda paths: len(paths) == 1 or transport.interrupt()) as (write, connections, transport):
         with pytest.raises(NotDeliveredError):
             write(idle=60)

@@ -56,7 +56,10 @@ def test_status_reports_an_expired_certificate_and_then_clock_skew(tmp_path):
             lambda: "certificate" not in re.sub("certificate validation|.*is not yet valid.*", "", status()),
             "no other certificate problem is reported",
         )
-        assert "is not yet valid. Check its start date and the clock" in status()
+        eventually(
+            lambda: "is not yet valid. Check its start date and the clock" in status(),
+            "n3 reports its own certificate",
+        )
         pyraft("put", "colour", "red", *tls, str(tmp_path / "cert.pem"), servers=servers)
     finally:
         for server in servers:
