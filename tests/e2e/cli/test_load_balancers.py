@@ -16,7 +16,7 @@ from pyraft import Client
 from pyraft.cli import cluster, main
 from pyraft.server.http import backup
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import agreed_leader, running, send_http
 from tests.support.http_proxies import BODIES, NormalizingProxy, Proxy
 from tests.support.ports import free_ports
 
@@ -41,7 +41,7 @@ def servers(tmp_path_factory):
 
 @pytest.fixture
 def leader(servers):
-    return next(server for server in servers if server.raft.leader_id == server.raft.status().id)
+    return agreed_leader(servers)
 
 
 @pytest.fixture

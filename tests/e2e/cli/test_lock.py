@@ -81,8 +81,8 @@ def test_lock_loss_stops_the_child_and_child_exit_releases_the_lock(server):
     with start(server, "b", "--note", "one", "--", sys.executable, "-c", sleeper) as first:
         pid = first.stdout.readline()
         assert [holder.note for holder in server.fsm.fsm.holders("b")] == [b"one"]
+        session = max(server.fsm.open)  # Other tests leave older sessions behind.
         assert main(["lock", "--servers", server.clients, "b", "--wait", "0", "--", "true"]) == 1
-        session = min(server.fsm.open)
         assert send_http(server, "DELETE", f"/v1/sessions/{session}").status == 204
         assert first.wait(WAIT_TIMEOUT) == 4
         assert has_ended(pid)

@@ -64,15 +64,15 @@ def test_put_get_and_delete_a_key(store):
 
 
 def test_failed_compare_and_set_reports_the_current_revision(store):
-    revision = store.put("e", b"1", expect=0).result()
+    revision = store.put("cas", b"1", expect=0).result()
     with pytest.raises(ConflictError) as raised:
-        store.put("e", b"2", expect=0).result()
-    assert raised.value.found == {"e": revision}
-    assert store.put("e", b"2", expect=revision).result() > revision
+        store.put("cas", b"2", expect=0).result()
+    assert raised.value.found == {"cas": revision}
+    assert store.put("cas", b"2", expect=revision).result() > revision
     with pytest.raises(ConflictError):
-        store.write({"e1": b"1"}, deletes=["e"], expect={"e": 0}).result()
-    assert store.write({"e1": b"1"}, deletes=["e"], expect={"e1": 0}).result()
-    assert [entry.key for entry in store.list("e").result()] == ["e1"]
+        store.write({"cas1": b"1"}, deletes=["cas"], expect={"cas": 0}).result()
+    assert store.write({"cas1": b"1"}, deletes=["cas"], expect={"cas1": 0}).result()
+    assert [entry.key for entry in store.list("cas").result()] == ["cas1"]
 
 
 @pytest.mark.parametrize("key", ODD_KEYS, ids=ascii)
@@ -303,20 +303,20 @@ def test_write_is_not_applied_if_opening_the_session_times_out():
 
 def test_calls_raise_after_close_and_in_a_forked_child(servers):
     client = Client(servers[0].clients)
-    client.put("fork", b"1").result()
-    hold, watch = client.lock("fork").acquire().result(), client.watch("fork")
+    client.put("fork/key", b"1").result()
+    hold, watch = client.lock("fork/key").acquire().result(), client.watch("fork/key")
     next(watch)
-    table = client.mapping("fo")
-    assert table.keys() == {"rk"}
+    table = client.mapping("fork/")
+    assert table.keys() == {"key"}
     connection = watch._stream._transport._connection._sock
     calls = [client.get, client.delete, client.add, lambda _: hold.check(), lambda _: hold.release()]
     calls += [
-        lambda _: "rk" in table,
+        lambda _: "key" in table,
         lambda _: len(table),
         lambda _: [*table.items()],
         lambda _: table.clear(),
     ]
-    lock = client.lock("fork")
+    lock = client.lock("fork/key")
     calls += [lambda _: lock.__enter__()]
     pid = os.fork()
     if not pid:
@@ -324,7 +324,7 @@ def test_calls_raise_after_close_and_in_a_forked_child(servers):
         try:
             for call in calls:
                 try:
-                    call("fork")
+                    call("fork/key")
                 except ForkedProcessError:
                     code = 0
                 else:
@@ -338,11 +338,11 @@ def test_calls_raise_after_close_and_in_a_forked_child(servers):
         finally:
             os._exit(code)
     assert os.waitpid(pid, 0)[1] == 0
-    assert client.get("fork").result().value == b"1"
+    assert client.get("fork/key").result().value == b"1"
     client.close()
     client.close()
     with pytest.raises(NotAppliedError, match="closed"):
-        client.get("fork")
+        client.get("fork/key")
 
 
 def test_close_waits_for_pending_commands(servers, store):
@@ -354,13 +354,15 @@ def test_close_waits_for_pending_commands(servers, store):
 
 
 def test_unretrieved_failure_is_logged(store, caplog):
+    def conflicts():  # The shared servers and the futures of other tests may log too.
+        return [message for message in caplog.messages if "ConflictError" in message]
+
     with caplog.at_level(logging.WARNING, "pyraft"):
         store.put("e", b"", expect=12345678)
         store.put("seen", b"", expect=12345678).exception()
         store.add("after").result()
-        eventually(lambda: caplog.records, "a warning")
-    assert len(caplog.records) == 1
-    assert "ConflictError" in caplog.text
+        eventually(conflicts, "a warning")
+    assert len(conflicts()) == 1
 
 
 def test_client_authenticates_with_tls_and_bearer_token(tmp_path):

@@ -15,19 +15,29 @@ from pyraft.server.http import backup
 from pyraft.snapshots.backup_file import check_backup
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.gateways import report_old_version
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import agreed_leader, any_follower, running, send_http
 
 MEGABYTE = bytes(1 << 20)
 
 
 @pytest.fixture
+def servers(servers):
+    """The shared cluster. A download frees its slot only after the client has received the last byte."""
+    eventually(
+        lambda: not any(server._app.gateway.transfers._count for server in servers),
+        "the transfers of earlier tests have ended",
+    )
+    return servers
+
+
+@pytest.fixture
 def leader(servers):
-    return next(server for server in servers if server.raft.leader_id == server.raft.status().id)
+    return agreed_leader(servers)
 
 
 @pytest.fixture
 def follower(servers):
-    return next(server for server in servers if server.raft.leader_id != server.raft.status().id)
+    return any_follower(servers)
 
 
 def pyraft(*arguments, server, capsys, code=0):

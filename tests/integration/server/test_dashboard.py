@@ -32,7 +32,7 @@ class Client:
     def __init__(self, leader):
         self.raft = leader.raft
         self.number = 0
-        self.id = self._apply(b"", extensions.open_session(60.0))
+        self.id = self._apply(b"", extensions.open_session(600.0))
 
     def _apply(self, data, extension):
         return read_answer(self.raft.apply_log(Log(data=data, extensions=extension)).result(WAIT_TIMEOUT))
@@ -50,10 +50,10 @@ def leader_of(servers):
     return leaders()[0]
 
 
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
+@pytest.fixture
+def servers(tmp_path):
     """Three servers with a held lock, a waiter and a queue. The lock name and a note contain HTML markup."""
-    with running(tmp_path_factory.mktemp("servers")) as servers:
+    with running(tmp_path) as servers:
         leader = leader_of(servers)
         holder, waiter = Client(leader), Client(leader)
         holder.do(commands.take(MARKUP, 1, b"the holder"))
@@ -61,6 +61,10 @@ def servers(tmp_path_factory):
         waiter.do(commands.take("q", 0, b"\xff"))
         holder.do(commands.stock("q", b"1"))
         holder.do(commands.stock("q", b"2"))
+        eventually(
+            lambda: not any(send_http(one, "GET", "/v1/status").json["wrong"] for one in servers),
+            "no member reports a problem",
+        )
         yield servers
 
 
@@ -150,9 +154,11 @@ def test_overview_reports_command_rate_and_latency(servers):
         before = wait_until(events, lambda event: event["work"])
         for number in range(20):
             leader.raft.apply(commands.write({"k": b"%d" % number})).result(WAIT_TIMEOUT)
-        now = wait_until(events, lambda event: event["work"] and event["work"]["rate"])
+        # An earlier event may report the rate of the fixture's commands.
+        last_index = before["members"][0]["last_index"]
+        later = (event for event in events if event["members"][0]["last_index"] > last_index)
+        now = wait_until(later, lambda event: event["work"] and event["work"]["rate"])
     assert 0 < now["work"]["p50"] <= now["work"]["p99"]
-    assert now["members"][0]["last_index"] > before["members"][0]["last_index"]
 
 
 def test_overview_of_a_custom_state_machine_omits_store_data(tmp_path):

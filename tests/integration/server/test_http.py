@@ -20,7 +20,7 @@ from pyraft.server.http import protocol
 from pyraft.server.http.routes import _describe_members
 from pyraft.server.server import _http_server
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import any_follower, running, send_http
 
 
 @pytest.fixture(scope="module")
@@ -30,10 +30,10 @@ def servers(tmp_path_factory, http_path):
         yield servers
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def server(servers):
     """A follower."""
-    return next(server for server in servers if server.raft.leader_id != server.raft.status().id)
+    return any_follower(servers)
 
 
 def curl(*arguments):
@@ -427,8 +427,12 @@ def open_connections(server):
 def test_accepted_sockets_disable_nagles_algorithm(server):
     """A body that waits for the ACK of the headers arrives 40 ms late."""
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), WAIT_TIMEOUT):
-        eventually(lambda: server._http.server_state.connections, "the connection is accepted")
-        for connection in [*server._http.server_state.connections]:
-            accepted = connection.transport.get_extra_info("socket")
-            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+    with socket.create_connection((host, int(port)), WAIT_TIMEOUT) as sock:
+        (connection,) = eventually(
+            lambda: [one for one in open_connections(server) if one.client == sock.getsockname()],
+            "the connection is accepted",
+        )
+        sock.sendall(b"GET /v1/health HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        read_response(sock)  # The server has finished setting up the connection.
+        accepted = connection.transport.get_extra_info("socket")
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

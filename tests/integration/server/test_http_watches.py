@@ -16,13 +16,15 @@ from pyraft.store import commands
 from pyraft.store.codec import unpack
 from pyraft.store.table import Cells
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import any_follower, running, send_http
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def server(servers):
     """A follower."""
-    return next(server for server in servers if server.raft.leader_id != server.raft.status().id)
+    server = any_follower(servers)
+    eventually(lambda: not server._app.gateway.requests.watchers, "the watches of earlier tests have ended")
+    return server
 
 
 class EventSource:

@@ -18,14 +18,15 @@ from pyraft.server.http.metrics import SERVER_METRICS
 from pyraft.store import commands
 from pyraft.store.codec import pack, unpack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import agreed_leader, running, send_http
 
 DOCS = Path(__file__).parents[3] / "docs"
 
 
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory, http_path):
-    with running(tmp_path_factory.mktemp("servers"), size=2) as servers:
+@pytest.fixture
+def servers(tmp_path, http_path):
+    """A new cluster for each test, because its counters cannot be reset."""
+    with running(tmp_path, size=2) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
@@ -50,7 +51,7 @@ def exported():
 
 
 def test_metrics_route_exports_every_declared_metric(servers):
-    leader = next(one for one in servers if one.raft.leader_id == one.raft.status().id)
+    leader = agreed_leader(servers)
     send_http(leader, "PUT", "/v1/keys/a%20b", b"12")
     send_http(leader, "GET", "/v1/keys/none")
     found = samples(leader)
@@ -108,7 +109,8 @@ def test_collector_histogram_matches_raft_metrics(servers):
         id, numbers = server.raft.status().id, server.raft.metrics()
         name = "log_write_seconds"
         upto = registry.get_sample_value(f"pyraft_{name}_bucket", {"server": id, "le": "50"})
-        assert upto == numbers[f"{name}_le_50"] > 0
+        # The server may write an entry of its own between the readings.
+        assert 0 < numbers[f"{name}_le_50"] <= upto <= server.raft.metrics()[f"{name}_le_50"]
         assert quantile(numbers, name, 0.5) is not None
     with pytest.raises(ValueError, match="Duplicated"):  # Prometheus would reject the output
         registry.register(collector(servers[0].raft))

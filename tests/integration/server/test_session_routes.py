@@ -23,6 +23,8 @@ from tests.support.http_clusters import running, send_http
 def servers(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("servers")) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
+        # Reads report index 0 until the store has applied a command.
+        assert send_http(servers[0], "PUT", "/v1/keys/first", b"").status == 204
         yield servers
 
 
