@@ -61,7 +61,7 @@ def _parser() -> argparse.ArgumentParser:
         "--seconds-each",
         type=float,
         default=180,
-        help="give up on a mutant after this time (default: %(default)s)",
+        help="give up on a mutant after this much CPU time (default: %(default)s)",
     )
     parser.add_argument(
         "--state",

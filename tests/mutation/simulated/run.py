@@ -53,7 +53,7 @@ class Record:
         length: Whether that seed was "short" or "long".
         failure: The ID of the violated invariant, or the kind of failure if no invariant was violated.
         text: The first line of the failure message.
-        seconds: The wall-clock time, summed over all workers.
+        seconds: The CPU time, summed over all workers.
         calm: Whether the mutated library works in a cluster without faults, or None if not yet tested.
         shared: The failures, by seed, that also occur without the mutant and therefore do not count.
         odd: The unexpected errors, by seed, that no checker reported. They do not count either.
@@ -181,7 +181,7 @@ class Runner:
     def _try_seeds(self, name: str, length: str, seeds: range, limit: float) -> int:
         """Run ``seeds`` until one fails or the mutant has used ``limit`` seconds, and return the next seed."""
         record = self.records[name]
-        started, workload = monotonic(), self._mutants[name].workload
+        workload = self._mutants[name].workload
         # Read all results first, because confirming a failure needs this worker's slot.
         results = self._run_worker(name, length, seeds.start, seeds.stop, workload, limit - record.seconds)
         for result in list(results):
@@ -198,7 +198,7 @@ class Runner:
                 else:
                     record.caught, record.failure, record.text = seed, failure, result["text"]
                     record.length = length
-        record.seconds += monotonic() - started
+        record.seconds += result.get("cpu", 1.0)  # A worker that has crashed reports no time.
         return seed + 1
 
     def _fails_without(self, length: str, seed: int, workload: str) -> str:

@@ -17,7 +17,7 @@ import signal
 import sys
 import traceback
 from pathlib import Path
-from time import monotonic
+from time import process_time
 
 import pyraft
 from pyraft.errors import RaftError
@@ -34,8 +34,7 @@ _MAX_CPU_SECONDS = 90.0  # CPU seconds per seed, many times what any seed needs.
 
 
 def run_seeds(first: int, end: int, seconds: float, workload: str, limit: float, long: int) -> None:
-    """Run the seeds in ``range(first, end)`` until one fails or ``limit`` wall-clock seconds have passed."""
-    deadline = monotonic() + limit
+    """Run the seeds in ``range(first, end)`` until one fails or the process has used ``limit`` CPU seconds."""
     for seed in range(first, end):
         # Limit CPU time, which does not depend on the machine's load. The signal terminates the process.
         signal.setitimer(signal.ITIMER_PROF, _MAX_CPU_SECONDS)
@@ -45,12 +44,13 @@ def run_seeds(first: int, end: int, seconds: float, workload: str, limit: float,
             failure = raised
         _print_result(
             seed=seed,
+            cpu=process_time(),
             failure=_failure_kind(failure),
             detected=isinstance(failure, _DETECTED),
             text="" if failure is None else _first_line(failure),
             traceback="" if failure is None else "".join(traceback.format_exception(failure)),
         )
-        if failure is not None or monotonic() >= deadline:
+        if failure is not None or process_time() >= limit:
             return
 
 
