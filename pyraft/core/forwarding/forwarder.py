@@ -227,10 +227,8 @@ class Forwarder(ABC, Generic[P]):
         def is_late(pending: P) -> bool:
             return pending.deadline <= now or (gives_up and pending.deadline == inf)
 
-        detail = (
-            "; ".join(self._node.problems.describe()) or "the cluster may be overloaded; retry the request"
-        )
-        text = f"no leader accepted the request in time, and nothing was changed: {detail}"
+        detail = "; ".join(self._node.problems.describe()) or "this member or the cluster may be overloaded"
+        text = f"no leader accepted the request in time, and nothing was changed: {detail}. Retry it"
         self._drop_waiting(is_late, partial(NotAppliedError, text))
         late = list(filter(is_late, self._sent()))
         for pending in late:

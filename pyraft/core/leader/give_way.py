@@ -42,7 +42,7 @@ class GiveWay:
     def __init__(self, node: NodeContext, leadership: Leadership) -> None:
         self._node, self._leadership = node, leadership
         self.ended = node.runtime.signal()
-        self._clock = self._retry_at = self._probe_at = 0.0
+        self._clock = self._retry_at = self._probe_at = self._slow_until = 0.0
         self._turn, self._turn_at = -1, 0.0
         self._awaited, self._awaited_at, self._peers_s = 0, 0.0, 0.0
         self._applied: deque[tuple[float, dict[str, float]]] = deque()  # The voters' progress at each sample.
@@ -54,9 +54,11 @@ class GiveWay:
             self._clock += interval
             voters = self._responding_voters()
             senders, appliers = self._better_senders(voters), self._better_appliers(voters)
-            if self._is_stuck(voters):
+            if (overdue_s := self._overdue_seconds(voters)) >= 0:
                 leadership.silenced_turn = self._turn  # Only the main thread could transfer leadership.
                 node.failed_to_serve[node.id] = node.runtime.now()
+                if overdue_s >= node.config.election_timeout / 2:
+                    self._slow_until = self._clock + node.config.election_timeout
             elif (senders or appliers) and self._clock >= self._retry_at:
                 # A transfer that fails rejects commands for two timeouts, which matters only if they could commit.
                 self._retry_at = self._clock + (2 if senders else 10) * node.config.election_timeout
@@ -72,8 +74,8 @@ class GiveWay:
     def _rank(self, voter: PeerReplication) -> tuple[int, bool, bool]:
         return voter.match_index, why_unfit(self._node, voter.peer.id) is None, voter.checked_index < inf
 
-    def _is_stuck(self, voters: dict[str, PeerReplication]) -> bool:
-        """Return whether the main thread takes much longer for one event than the others take to store entries."""
+    def _overdue_seconds(self, voters: dict[str, PeerReplication]) -> float:
+        """Return by how much the main thread's event exceeds a limit that grows with the others' time to store."""
         node, configuration = self._node, self._node.state.configuration
         if (turn := self._leadership.turn) != self._turn:
             self._turn, self._turn_at = turn, self._clock
@@ -84,7 +86,7 @@ class GiveWay:
             self._peers_s = self._clock - self._awaited_at
         elif (last_index := node.state.log.last.index) != self._awaited:
             self._awaited, self._awaited_at, self._peers_s = last_index, self._clock, 0.0
-        return bool(others) and self._clock - self._turn_at >= adaptive_timeout(node.config, self._peers_s)
+        return self._clock - self._turn_at - adaptive_timeout(node.config, self._peers_s) if others else -inf
 
     def _better_senders(self, voters: dict[str, PeerReplication]) -> list[str]:
         """Return the possible successors, if lost packets keep this leader from committing."""
@@ -95,7 +97,7 @@ class GiveWay:
         return [id for id in voters if is_replaceable and not node.has_failed_to_serve(id)]
 
     def _better_appliers(self, voters: dict[str, PeerReplication]) -> list[str]:
-        """Return the possible successors, if this leader's state machine trails theirs or has diverged."""
+        """Return the possible successors, if this leader trails them in storing or applying, or has diverged."""
         node, unfit, earlier = self._node, why_unfit(self._node, self._node.id), {}
         # Infinity is progress that cannot be compared. It counts only against a leader that is unfit.
         progress = {id: inf if unfit and unfit.has_diverged else voters[id].checked_index for id in voters}
@@ -105,7 +107,10 @@ class GiveWay:
         # A successor must be past the entry that blocks this server, so leadership never moves in a circle.
         # That may be any entry of the batch, and members divide the log into batches differently.
         ahead = [id for id, at in earlier.items() if at >= node.fsm.batch_end and (unfit or at < inf)]
-        return [id for id in ahead if id in voters and id in fit_members(node)]
+        # Slow events may each end before the silence causes an election.
+        return [
+            id for id in voters if (id in ahead or self._clock < self._slow_until) and id in fit_members(node)
+        ]
 
     # -- Evidence of lost packets --
 

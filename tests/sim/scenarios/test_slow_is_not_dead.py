@@ -310,3 +310,15 @@ def test_a_follower_with_a_backlog_campaigns_last(start, slow, is_silent):
     cluster.crash(leader)
 
     assert cluster.leader() is followers[1 - slow]
+
+
+@pytest.mark.parametrize("lease_reads", [False, True])
+@pytest.mark.parametrize("seconds", [1.8, 2.0, 2.3])
+def test_a_leader_whose_writes_end_just_before_an_election_gives_way(start, seconds, lease_reads):
+    cluster = settled(start, lease_reads=lease_reads)
+    leader = cluster.leader()
+    cluster.slow_disk(leader, seconds)
+
+    load(cluster, leader, 10, 0.25)
+
+    assert cluster.leader() is not leader
