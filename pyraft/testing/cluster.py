@@ -235,6 +235,8 @@ class SimCluster(BaseCluster):
         check_seconds("timeout", timeout)
         for client in self.clients:
             client.stop()
+            if self._is_short and client.is_pausing:
+                self.scheduler.wake(client.task)
         self.run_until(lambda: all(client.task.ended for client in self.clients), timeout)
 
     def check(self, liveness: float = 60.0) -> None:

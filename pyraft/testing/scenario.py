@@ -34,6 +34,8 @@ from .checkers.linearizability import Operation
 from .cluster import SimCluster
 from .faults.aimed.ambush import Ambush
 from .faults.aimed.lasting import Lasting
+from .faults.aimed.overload import Overload
+from .faults.aimed.priorities import Priorities
 from .faults.base import Fault
 from .faults.corner_cases import CrashAtPoint
 from .faults.episodes import Episodes
@@ -68,7 +70,7 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 _VERSION = 1
 _MAX_SERVERS = 25
 LONG_PROBABILITY = 0.004  # A long seed takes as much CPU time as a hundred short ones.
-_LASTING_PROBABILITY = 0.15  # of the short seeds
+_LASTING_PROBABILITY = 0.38  # that a short seed has a lasting fault, priorities or overload
 _EXCERPT_PROBABILITY = 0.04  # that a short seed is the beginning of a long one
 _EXCERPT_SECONDS = 2.0
 _EPISODE_PROBABILITY = 0.25  # the probability that a long seed runs episodes instead of other faults
@@ -430,12 +432,13 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
     if roll > 1 - _LASTING_PROBABILITY and not is_service:
-        faults = (FaultSpec(Lasting.name, 0.01, 1.0, only=(0,)),)
+        (kind,) = rng.choices([Lasting.name, Priorities.name, Overload.name], [30, 6, 2])
+        faults = (FaultSpec(kind, 0.01, 1.0, only=(0,)),)
         seconds = min(scenario.seconds, 1.0)
         return replace(
             scenario, seconds=seconds, config=config, limits={}, faults=faults, clients=(ClientSpec(2.0),)
         )
-    timeout = rng.choice([0.1, 0.3, 0.3, 1.0])
+    timeout = rng.choice([0.1, 0.1, 0.1, 0.3, 0.3, 1.0])
     config |= {
         "heartbeat_timeout": timeout,
         "election_timeout": timeout,

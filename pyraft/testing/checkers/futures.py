@@ -368,7 +368,14 @@ class TrackedCall:
 
 
 class ApiCallChecker:
-    """Checks the API calls of every running incarnation (I11, futures; I13, linearizable reads)."""
+    """Checks the API calls of every running incarnation (I11, futures; I13, linearizable reads).
+
+    Attributes:
+        checks_read_terms: Whether a read must also reflect every earlier election. That exposes a stale leader
+            even if nothing is written, but does not allow for user restores or recoveries.
+    """
+
+    checks_read_terms = False
 
     def __init__(
         self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
@@ -524,6 +531,12 @@ class ApiCallChecker:
             )
         if index >= len(checker.committed):
             self._on_violation("I13", f"{id} returned read index {index}, which is not committed")
+        elif self.checks_read_terms and checker.committed[index].term < call.last_term:
+            self._on_violation(
+                "I13",
+                f"{id} returned read index {index} of an earlier term, but the leader of term {call.last_term} "
+                "was elected before the call",
+            )
         raft = call.server.raft
         applied = 0 if raft is None else raft.applied_index  # The FSM may not have restored the snapshot yet.
         if checker.restores.has_uncommitted_restore(seen.disk, checker.committed, applied):

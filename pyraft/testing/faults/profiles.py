@@ -14,6 +14,8 @@ from ...errors import ConfigError
 from . import disk, election, membership, network, process, replication, restore, snapshot, threads
 from .aimed.ambush import Ambush
 from .aimed.lasting import Lasting
+from .aimed.overload import Overload
+from .aimed.priorities import Priorities
 from .base import Fault
 from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders, MinimalStore
 from .episodes import Episodes
@@ -79,6 +81,8 @@ STANDALONE: tuple[type[Fault], ...] = (
     Episodes,
     Ambush,
     Lasting,
+    Overload,
+    Priorities,
     CrashAtPoint,
     MinimalStore,
 )

@@ -31,7 +31,9 @@ class Requests:
 
     Attributes:
         padding: The bytes to add to each command.
-        written_at: The time at which a command last succeeded.
+        served_at: The latest time at which a command was submitted that has succeeded.
+        timeouts: The timeouts from which reads and forwarded commands draw theirs.
+        errors: The error of each completed command, or None if it succeeded.
     """
 
     def __init__(self, cluster: BaseCluster, rng: Random) -> None:
@@ -41,7 +43,9 @@ class Requests:
         self._possible: Counter[bytes] = Counter()  # how often each command may be committed
         self._claimed: set[int] = set()  # the indexes that futures have reported
         self.padding = 0
-        self.written_at = 0.0
+        self.served_at = 0.0
+        self.timeouts = [*[None] * 9, *(n * cluster.config.election_timeout for n in (0.02, 0.5, 3.0))]
+        self.errors: list[BaseException | None] = []
 
     def write(self, server: SimServer, forward: bool = False, count: int | None = None) -> None:
         """Submit a few commands from one thread, or a barrier if the state machine is not a ``KvFsm``."""
@@ -55,7 +59,7 @@ class Requests:
 
     def read(self, server: SimServer) -> None:
         """Make a linearizable read, and have a leader confirm its role."""
-        timeout, checker = self._draw_timeout(), self._cluster.checker
+        timeout, checker = self._rng.choice(self.timeouts), self._cluster.checker
         end = len(checker.committed)
 
         def check_state() -> None:
@@ -113,11 +117,6 @@ class Requests:
                     "calls submitted it without being rejected",
                 )
 
-    def _draw_timeout(self) -> float | None:
-        if self._rng.random() < 0.75:
-            return None
-        return self._rng.choice([0.02, 0.5, 3.0]) * self._cluster.config.election_timeout
-
     def _call(self, server: SimServer, kind: ApiCallKind, call: ApiCall, target: str | None = None) -> None:
         raft, calls = server.raft, self._cluster.checker.api_calls
 
@@ -148,7 +147,7 @@ class Requests:
     ) -> None:
         """Submit a thread's command, and store its index in ``indexes[position]`` once it is applied."""
         cluster, checker, group = self._cluster, self._cluster.checker, server.group
-        timeout = self._draw_timeout() if forward and not self.padding else None
+        timeout = self._rng.choice(self.timeouts) if forward and not self.padding else None
         started_at, first, term, led_in = cluster.now, len(checker.committed), raft.term, leader_term(server)
 
         def problem(future: ApplyFuture, error: BaseException | None) -> str | None:
@@ -160,7 +159,7 @@ class Requests:
                 if not is_own or index in self._claimed:
                     return f"was reported as entry {index}, which belongs to another call"
                 self._claimed.add(index)
-                self.written_at = cluster.now
+                self.served_at = max(self.served_at, started_at)
                 known = list(filter(None, indexes))
                 return (
                     None if known == sorted(known) else f"is out of order: its thread got the entries {known}"
@@ -177,6 +176,7 @@ class Requests:
             return None
 
         def check(future: Any) -> None:
+            self.errors.append(future.exception(0))
             if not group.dead and (text := problem(future, future.exception(0))):
                 checker.violate("I11", f"{entry.data[:60]!r} on {server.id} {text}")
 

@@ -156,9 +156,11 @@ class KvClient:
         task: The client's thread.
         last_started: The number of the most recently started operation, or 0.
         forwards: Whether the client submits on random servers with ``forward=True``, rather than on the leader.
+        is_pausing: Whether the client is between two operations.
     """
 
     forwards = False
+    is_pausing = False
 
     def __init__(
         self,
@@ -201,7 +203,9 @@ class KvClient:
         first = 1
         while True:
             rng = self._stream("pace", first)
+            self.is_pausing = True
             self._cluster.scheduler.sleep(rng.expovariate(self._rate))
+            self.is_pausing = False
             if not self._is_running:
                 return
             target = rng.choice(list(self._cluster.servers))

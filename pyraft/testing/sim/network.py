@@ -79,6 +79,8 @@ class SimNetwork:
         call_filter: An optional function that makes each unary RPC on the caller's thread, and may fail it. It
             receives the request and a function that sends it.
         on_receive: An optional observer of each request that reaches a server, with its source and destination.
+        on_withheld: An optional function that gets each message outside a stream that ``delay_next`` loses, as its
+            source, its destination and a function that delivers it after all.
         is_tampered_with: Whether a fault is losing or delaying chosen messages, so that no link is healthy.
     """
 
@@ -100,6 +102,7 @@ class SimNetwork:
         self.journal: NetworkJournal | None = None
         self.call_filter: Callable[[Request, Callable[[], Response]], Response] | None = None
         self.on_receive: Callable[[str, str, AnyRequest], object] | None = None
+        self.on_withheld: Callable[[str, str, Callable[[], None]], None] | None = None
         self.is_tampered_with = False
         self._next_delay: dict[tuple[str, str], float] = {}
         self._random: random.Random = scheduler.random("network")
@@ -107,7 +110,7 @@ class SimNetwork:
         self._group_by_address: dict[str, int] = {}
         self._one_way: list[tuple[str, str]] = []
         self._slow: dict[tuple[str, str], float] = {}
-        self._max_bytes: dict[str, int] = {}
+        self._max_bytes: dict[tuple[str, str | None], int] = {}
         self._cuts: dict[object, frozenset[tuple[str, str]]] = {}
         self._decoded: dict[tuple[Callable[[bytes], Any], bytes], Any] = {}
         self._epoch = 0  # Incremented by lose_all(). Messages sent in an earlier epoch are dropped.
@@ -159,9 +162,12 @@ class SimNetwork:
         """Delay the message that a watcher is being told about. An infinite delay loses it."""
         self._next_delay[src, dst] = seconds
 
-    def drop_large(self, src: str, max_bytes: int) -> None:
-        """Drop the messages from ``src`` that exceed ``max_bytes``, as a link with a wrong MTU does."""
-        self._max_bytes[src] = max_bytes
+    def drop_large(self, src: str, max_bytes: int, dst: str | None = None) -> None:
+        """Drop the messages from ``src``, to ``dst`` or to all, that exceed ``max_bytes``, as a wrong MTU does."""
+        self._max_bytes[src, dst] = max_bytes
+
+    def _size_limit(self, src: str, dst: str) -> float:
+        return self._max_bytes.get((src, dst), self._max_bytes.get((src, None), inf))
 
     def heal(self) -> None:
         """Remove all partitions, blocks, cuts, size limits and link delays. ``conditions`` is unchanged."""
@@ -185,12 +191,20 @@ class SimNetwork:
         """Return whether the link from ``src`` to ``dst`` is open and has no extra delay or size limit."""
         if self.is_tampered_with:
             return False
-        return not self._slow.get((src, dst)) and src not in self._max_bytes and self.reachable(src, dst)
+        return (
+            not self._slow.get((src, dst)) and self._size_limit(src, dst) == inf and self.reachable(src, dst)
+        )
 
     def refuse(self, src: str, dst: str) -> None:
         """Make ``src`` see a reset from ``dst`` and then a refused connection, although ``dst`` may be running."""
         if (transport := self.serving(src)) is not None:
             transport.check_leader(dst, is_firewalled=True)
+
+    def reset(self, src: str, dst: str) -> None:
+        """Make the calls and streams from ``src`` to ``dst`` fail now. Their requests may still arrive."""
+        if (transport := self.serving(src)) is not None:
+            for reset in transport.connections_to(dst):
+                self.scheduler.call_at(self.scheduler.time, reset)
 
     def kill_connections(self, src: str, dst: str, calls: bool) -> None:
         """Silently lose the open streams from ``src`` to ``dst``. New ones work, and ``heal`` revives none.
@@ -247,7 +261,7 @@ class SimNetwork:
         extra = self._next_delay.pop((src, dst), 0.0)
         if (
             extra == inf
-            or size > self._max_bytes.get(src, size)
+            or (self._max_bytes and size > self._size_limit(src, dst))
             or (conditions.loss and rng.random() < conditions.loss)
         ):
             self.counts["lost"] += 1
@@ -284,6 +298,8 @@ class SimNetwork:
         """Send a message that is not part of a stream. It may be lost, duplicated or reordered."""
         scheduler = self.scheduler
         scheduler.mix(zlib.crc32(payload))
+        if self.on_withheld is not None and self._next_delay.get((src, dst)) == inf:
+            self.on_withheld(src, dst, partial(self._arrive, self._epoch, src, dst, arrive))
         copies = 1
         if (
             may_duplicate

@@ -60,6 +60,7 @@ class NetworkView(Protocol):
     scheduler: Scheduler
     watchers: list[NetworkWatcher]
     counts: dict[str, int]
+    is_tampered_with: bool
 
     def serving(self, address: str) -> TransportView | None: ...
 
@@ -176,7 +177,8 @@ class SimCall:
 
     def _is_abandoned(self) -> bool:
         # The cancellation travels over the network too, so a partition hides it from the receiver.
-        return self.abandoned and self._network.reachable(self._src, self.dst)
+        network = self._network
+        return self.abandoned and not network.is_tampered_with and network.reachable(self._src, self.dst)
 
     def _respond(self, request: Request, result: RpcResult) -> None:
         scheduler = self._network.scheduler

@@ -55,7 +55,8 @@ class Ambush(AimedFault):
         if self._changes_members:
             self._baits.append((requests.change, _LOG))
         blows = [self._cut, self._filter, self._starve_log, self._overtake, self._restart, self._stall]
-        self._blows = self._some([*blows, self._depose, self._depose, self._transfer, self._refuse], 2, 5)
+        blows += [self._depose, self._depose, self._transfer, self._reelect, self._refuse, self._reset]
+        self._blows = self._some(blows, 2, 5)
         cluster.network.conditions.reset_probability = rng.choice([0.7, 1.0, 1.0])
         cluster.scheduler.spawn("fault-witness", self._witness)
 
@@ -75,8 +76,11 @@ class Ambush(AimedFault):
         self._is_striking = cluster.network.is_tampered_with = True
         # The service workload has no such clients, and only its applications can write.
         cluster.clients_wait = rng.random() < 0.5 and bool(cluster.clients)
-        if rng.random() < 0.65:
+        if (roll := rng.random()) < 0.45:
             self._pass_by(victim)
+        elif roll < 0.75:
+            for _ in range(3):
+                self._force_retry(rng.choice(_others(cluster, self._leader()) or [victim]))
         else:
             for _ in range(rng.randint(1, 3)):
                 self._batter(rng.choice([victim, rng.choice(_others(cluster))]))
@@ -88,7 +92,7 @@ class Ambush(AimedFault):
                 self._requests.read(server)
             cluster.scheduler.sleep(1.5 * _ROUND_TRIPS)
         self._is_striking = cluster.network.is_tampered_with = False
-        self._triggers.rules.clear()
+        self._triggers.clear()
         for server in cluster.servers.values():
             server.clock.drift(1.0)
 
@@ -146,6 +150,30 @@ class Ambush(AimedFault):
         if rng.random() < 0.2:
             self._deal(involved)
 
+    def _force_retry(self, server: SimServer) -> None:
+        """Withhold a request or its response, and break the connection before or after a change of the leader.
+
+        No step waits for a timeout, so this costs few heartbeats.
+        """
+        cluster, rng, leader, requests = self._cluster, self._rng, self._leader(), self._requests
+        bait, kinds = rng.choice([(requests.forward, ("ask",)), rng.choice(self._baits)])
+        bait(server)
+        self._triggers.wait((rng.choice(kinds), rng.choice(["sent", "answered"])), 0, inf, 2 * _ROUND_TRIPS)
+        changes = rng.choice([[], [self._restart], [self._transfer], [self._reelect]])
+        steps = [partial(change, leader) for change in changes]
+        steps += [
+            partial(self._reset, server),
+            partial(rng.choice([requests.read, requests.forward]), server),
+        ]
+        for step in rng.sample(steps, len(steps)):
+            cluster.scheduler.sleep(rng.choice([0.0, 0.003, _ROUND_TRIPS / 2]))
+            step()
+        cluster.scheduler.sleep(2 * _ROUND_TRIPS)
+        if cluster.current_leader() is None:
+            cluster.revive_all()
+            requests.campaign(rng.choice([leader, server]))
+            cluster.scheduler.sleep(_ROUND_TRIPS)
+
     def _batter(self, server: SimServer) -> None:
         """Interrupt a request with a few blows in random order."""
         cluster, rng = self._cluster, self._rng
@@ -180,12 +208,26 @@ class Ambush(AimedFault):
             if not self._is_striking:
                 continue
             is_election = observed.last_term != before[0]
+            if is_election:
+                cluster.scheduler.spawn("fault-greeter", partial(self._greet, self._leader()))
             for server in cluster.servers.values():
                 is_stale = observed.seen(server.id).hard_state.term < observed.last_term
-                if self._rng.random() < (0.9 if is_stale and not is_election else self._curiosity):
+                if self._rng.random() < (0.7 if is_stale else self._curiosity):
                     self._requests.read(server)
                 if is_election and self._changes_members and self._rng.random() < 0.15:
                     self._requests.change(server)
+
+    def _greet(self, leader: SimServer) -> None:
+        """Deliver stragglers in a new term, and sometimes keep reading until its first entry is committed."""
+        cluster, rng = self._cluster, self._rng
+        self._triggers.release(lambda straggler: 0.8 if straggler.dst == leader.address else 0.25)
+        if rng.random() < 0.25:
+            for server in _others(cluster, leader):
+                cluster.slow_disk(server, _ROUND_TRIPS / 2, _ROUND_TRIPS / 2)
+            for _ in range(10):
+                if self._is_striking and cluster.checker.committed[-1].term < cluster.checker.last_term:
+                    self._requests.read(rng.choice([leader, leader, rng.choice(_others(cluster))]))
+                    cluster.scheduler.sleep(rng.uniform(0.001, 0.004))
 
     # -- openings, which precede the first injection --
 
@@ -218,6 +260,12 @@ class Ambush(AimedFault):
         is_outgoing = self._rng.random() < 0.5
         for other in self._some(_others(self._cluster, server), 1, 4):
             self._cluster.block(*((server, other) if is_outgoing else (other, server)))
+
+    def _reset(self, server: SimServer) -> None:
+        """Reset the connections from and to the server."""
+        for other in _others(self._cluster, server):
+            self._cluster.network.reset(server.address, other.address)
+            self._cluster.network.reset(other.address, server.address)
 
     def _filter(self, server: SimServer) -> None:
         """Lose or delay some kinds of the messages to or from the server."""
@@ -310,6 +358,12 @@ class Ambush(AimedFault):
         self._change_leader(
             self._requests.transfer, self._rng.choice([server, self._leader()]), 2 * _ROUND_TRIPS
         )
+
+    def _reelect(self, server: SimServer) -> None:
+        """Transfer leadership away and back, so that messages of an earlier term find the same leader."""
+        leader = self._leader()
+        self._transfer(server)
+        self._change_leader(self._requests.transfer, leader, 3 * _ROUND_TRIPS)
 
     def _change_leader(self, cause: Callable[[SimServer], None], server: SimServer, seconds: float) -> None:
         cluster, term = self._cluster, self._cluster.checker.last_term

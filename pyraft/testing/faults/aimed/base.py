@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from random import Random
 
+from ...checkers.promises import PromiseChecker
 from ...cluster import Fault, SimCluster, SimServer
 from ...harness.requests import Requests
 from ...liveness.final import FinalChecks
@@ -22,6 +23,8 @@ class AimedFault(Fault):
         self._requests = Requests(cluster, rng)
         self._timeout = cluster.config.heartbeat_timeout
         self._holds: list[object] = []
+        cluster.network.watchers.append(PromiseChecker(cluster.checker, cluster))
+        cluster.checker.api_calls.checks_read_terms = True
 
     def peace(self, rng: Random) -> float:
         return self.every

@@ -19,12 +19,19 @@ from ..targeted import _others
 from .base import AimedFault
 
 _HUNG_MAIN = "a hung main thread"
+_BACKLOG = "a slow state machine with a backlog"
+_BACKLOG_COMMANDS = 20
+_NARROW = "loss of large messages to the other followers"
+_TWIST_ELECTIONS = {"priority": 2, "restart": inf, "transfer": inf}  # The new leaders that each may add.
 _NETWORK_FAULTS = (LastingFault.SLOW_LINKS, LastingFault.LARGE_MESSAGES_LOST)
 _WRITE_INTERVAL = 2.0  # virtual seconds; long enough for a slow disk or state machine to keep up
 
 
 class Lasting(AimedFault):
-    """The leader, some followers or all members have one fault, in some runs with a priority, restart or transfer."""
+    """The leader, some followers or all members have one fault.
+
+    Some runs add a priority, a restart or a transfer, or move the fault on to the leader's successor.
+    """
 
     name = "lasting fault"
 
@@ -34,38 +41,51 @@ class Lasting(AimedFault):
             return
         followers = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         minority = followers[: len(followers) // 2]
-        victims = rng.choice([*[[leader]] * 3, minority, followers, [leader, *followers]])
-        fault = rng.choice([*LastingFault, LastingFault.LARGE_MESSAGES_LOST, _HUNG_MAIN])
-        twist = (
-            rng.choice(["", "", "priority", "priority", "restart", "transfer"])
-            if len(victims) <= len(minority)
-            else ""
-        )
+        victims = rng.choice([*[[leader]] * 5, minority, *[followers, [leader, *followers]] * 2])
+        fault = rng.choice([*LastingFault, LastingFault.LARGE_MESSAGES_LOST, _HUNG_MAIN, _BACKLOG])
+        twist = ""
+        if len(victims) <= len(minority):
+            twist = rng.choice(["successor", "successor", "priority", "restart", "transfer", "transfer"])
+        elif victims == followers and rng.random() < 0.6:
+            # Commits are overdue and some probes are lost, but no other leader could do better.
+            victims = followers[len(minority) :]
+            fault = rng.choice([LastingFault.SLOW_DISK, LastingFault.HUNG_DISK, _HUNG_MAIN])
+            twist = _NARROW
+            for server in minority:
+                cluster.network.drop_large(leader.address, MAX_MESSAGE_BYTES, server.address)
         if twist == "priority":
-            victims[0].settings = {"leader_priority": 1, "leader_priority_delay": rng.choice([2.0, 5.0])}
+            victims[0].settings = {"leader_priority": 1, "leader_priority_delay": rng.choice([1.0, 2.0])}
             cluster.restart(victims[0])
             if self._settle() is not leader:
                 self._requests.transfer(leader)
             leader = self._settle()
-        cluster.clients_wait = True
         self._requests.padding = min(MAX_MESSAGE_BYTES, cluster.config.max_command_bytes // 2)
-        self._observe(fault, victims, leader, twist)
+        self._observe(fault, victims, leader, "" if twist == "successor" else twist)
+        if twist == "successor" and cluster.current_leader() is not leader:
+            self._heal()
+            leader = self._settle()
+            self._observe(fault, [leader], leader, "")
 
     def _observe(self, fault: str, victims: list[SimServer], leader: SimServer, twist: str) -> None:
         cluster, rng, requests = self._cluster, self._rng, self._requests
         situation = f"with {fault} on {', '.join(s.id for s in victims)} under the leader {leader.id}"
         situation += f" and a {twist}" if twist else ""
         cluster.scheduler.record("lasting fault", situation)
+        cluster.clients_wait = True
         patience, healthy = patience_of(cluster.config), _others(cluster, *victims)
-        must_progress = fault in SLOW_FAULTS or len(healthy) > len(victims)
-        elections = inf if twist else _allowed_elections(fault, leader in victims, len(victims))
+        must_progress = fault in SLOW_FAULTS or (len(healthy) > len(victims) and twist != _NARROW)
+        elections = _allowed_elections(fault, leader in victims, len(victims)) + _TWIST_ELECTIONS.get(
+            twist, 0
+        )
         leaders = cluster.checker.observed.leaders
         max_leaders, since = len(leaders) + elections, cluster.now
-        end = since + patience * (2 if twist else 1.3)
-        twist_at = since + rng.uniform(0.1, 0.8) * patience if twist in ("restart", "transfer") else inf
-        forwards = bool(healthy) and rng.random() < 0.3
-        for server in victims if fault == _HUNG_MAIN else ():
-            self._hold(server, "-main")
+        end = since + patience * (2 if twist in _TWIST_ELECTIONS else 1.3)
+        twist_at = since + rng.uniform(0.1, 0.4) * patience if twist in ("restart", "transfer") else inf
+        forwards = bool(healthy) and fault != _BACKLOG and rng.random() < 0.3
+        # Heartbeats are most of a run's cost, so it usually ends once the cluster has had time to react.
+        reacts_late = fault in (LastingFault.HUNG_FSM, _BACKLOG) or 1 < elections < inf
+        min_seconds = inf if rng.random() < 0.1 else patience * (0.75 if reacts_late else 0.25)
+        self._start(fault, victims, leader)
         while cluster.now < end:
             if isinstance(fault, LastingFault):
                 for server in victims:  # A hang lasts until the end, whenever it begins.
@@ -81,14 +101,30 @@ class Lasting(AimedFault):
                 else:
                     cluster.restart(rng.choice(_others(cluster) if fault in _NETWORK_FAULTS else healthy))
                 twist_at, since = inf, cluster.now
+            submitted_at = cluster.now
             requests.write(
                 rng.choice(healthy) if forwards else cluster.current_leader() or leader, forwards, 1
             )
             cluster.scheduler.sleep(_WRITE_INTERVAL)
             if len(leaders) > max_leaders:
                 raise Violation("office", f"{situation}, more than {elections} new leaders were elected")
-            if must_progress and cluster.now - max(since, requests.written_at) > patience:
-                raise Violation("I14", f"{situation}, no command succeeded for {patience:g} s")
+            if must_progress and cluster.now - max(since, requests.served_at) > patience + _WRITE_INTERVAL:
+                raise Violation("I14", f"{situation}, no new command succeeded for {patience:g} s")
+            is_decided = requests.served_at >= submitted_at or not must_progress
+            if is_decided and twist_at == inf and cluster.now > since + min_seconds:
+                for server in victims if fault in (LastingFault.HUNG_DISK, LastingFault.HUNG_FSM) else ():
+                    cluster.crash(server)  # Nothing else ends the hang early.
+                return
+
+    def _start(self, fault: str, victims: list[SimServer], leader: SimServer) -> None:
+        """Inject the faults that need no renewal."""
+        for server in victims:
+            if fault == _HUNG_MAIN:
+                self._hold(server, "-main")
+            elif fault == _BACKLOG:
+                server.fsm_delay = _WRITE_INTERVAL
+        for _ in range(_BACKLOG_COMMANDS if fault == _BACKLOG else 0):
+            self._requests.write(leader, count=1)
 
 
 def _allowed_elections(fault: str, affects_leader: bool, victims: int) -> int:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
+from functools import partial
 from typing import NamedTuple
 
 from .... import messages
@@ -19,6 +20,7 @@ _KIND_OF = {
     messages.TimeoutNowRequest: "timeout now",
     messages.InstallSnapshotRequest: "snapshot",
 }
+_REPEATABLE = messages.AppendEntriesRequest, messages.RequestVoteRequest, messages.TimeoutNowRequest
 MESSAGE_KINDS = (*_KIND_OF.values(), "heartbeat", "entries", "commit", "other")
 """The kinds of requests. A response has the kind of its request, and forwarded commands travel in an "ask"."""
 
@@ -32,10 +34,20 @@ class Rule(NamedTuple):
     spares_responses: bool = False
 
 
+class _Straggler(NamedTuple):
+    kind: str
+    src: str
+    dst: str
+    deliver: Callable[[], None]
+
+
 class Triggers:
     """Observes the network and the disks, and wakes a fault at the event that it waits for.
 
     An event is a kind of message and one of the stages "sent", "received", "stored" and "answered".
+
+    While the network is tampered with, some lost messages and copies of requests become stragglers. They arrive
+    when they can do the most harm: right after their retry, or after an election.
 
     Attributes:
         rules: The delays that are in force.
@@ -49,6 +61,10 @@ class Triggers:
         self._delay = 0.0
         self._parties: list[str] = []
         self._fired = SimSignal(cluster.world)
+        self._rng = cluster.scheduler.random("stragglers")
+        self._stragglers: list[_Straggler] = []
+        self._latest_kind = ""
+        cluster.network.on_withheld = self._keep
         cluster.network.watchers.append(self)
         cluster.network.on_receive = lambda src, dst, request: self._fire(
             _kind(request), "received", src, dst
@@ -70,11 +86,37 @@ class Triggers:
         self._awaited = None
         return self._parties
 
+    def release(self, probability: Callable[[_Straggler], float]) -> None:
+        """Deliver each straggler with its ``probability``, within about a round trip."""
+        scheduler, stragglers, self._stragglers = self._cluster.scheduler, self._stragglers, []
+        for straggler in stragglers:
+            if self._rng.random() < probability(straggler):
+                scheduler.record("straggler", *straggler[:3])
+                scheduler.call_at(scheduler.time + self._rng.expovariate(300), straggler.deliver)
+            else:
+                self._stragglers.append(straggler)
+
+    def clear(self) -> None:
+        """Remove the rules, and lose the stragglers for good."""
+        self.rules.clear()
+        self._stragglers.clear()
+
+    def _keep(self, src: str, dst: str, deliver: Callable[[], None]) -> None:
+        key = self._latest_kind, src, dst
+        if self._cluster.network.is_tampered_with and sum(s[:3] == key for s in self._stragglers) < 2:
+            self._stragglers.append(_Straggler(*key, deliver))
+
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        self._sending(_kind(request), "sent", src, dst)
+        kind = _kind(request)
+        self._sending(kind, "sent", src, dst)
+        if isinstance(request, _REPEATABLE) and self._rng.random() < (0.5 if kind == "timeout now" else 0.05):
+            self._keep(src, dst, partial(self._cluster.network.deliver_again, src, dst, request, 0.0))
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        self._sending(_kind(request), "answered", src, dst)
+        kind = _kind(request)
+        if kind in ("ask", "read", "vote", "pre-vote"):
+            self.release(lambda s: 0.5 * (s.kind == kind and {s.src, s.dst} == {src, dst}))
+        self._sending(kind, "answered", src, dst)
 
     def disk_changed(self, server: str, transaction: Transaction) -> None:
         self._fire(
@@ -88,6 +130,7 @@ class Triggers:
         """Ignore the event, which only a fault causes."""
 
     def _sending(self, kind: str, stage: str, src: str, dst: str) -> None:
+        self._latest_kind = kind
         seconds = self._delay if self._fire(kind, stage, src, dst) else 0.0
         for rule in self.rules:
             is_spared = rule.spares_responses and stage == "answered"
@@ -110,4 +153,6 @@ class Triggers:
 def _kind(request: AnyRequest) -> str:
     if isinstance(request, messages.AppendEntriesRequest) and request.term:
         return "heartbeat" if request.is_heartbeat else "entries" if request.entries else "commit"
+    if isinstance(request, messages.AskRequest) and not request.data:
+        return "other"  # a probe
     return _KIND_OF.get(type(request), "other")

@@ -1,0 +1,60 @@
+"""Checks what a leader promises in a message, without waiting for a client to suffer from a broken promise.
+
+The checks do not allow for user restores, recoveries or foreign logs, so only the faults of short seeds use them.
+"""
+
+from __future__ import annotations
+
+from ...core.forwarding.commands import _REQUEST, _RESPONSE
+from ...messages import AnyRequest, AnyResponse, AskRequest, AskResponse, ReadIndexResponse, TimeoutNowRequest
+from .invariants import InvariantChecker
+from .state import ClusterView
+
+
+class PromiseChecker:
+    """Watches the network for read indexes, the places of forwarded commands, and TimeoutNow requests."""
+
+    def __init__(self, checker: InvariantChecker, cluster: ClusterView) -> None:
+        self._checker, self._cluster = checker, cluster
+        self._places: dict[tuple[int, int, int], range] = {}  # by term, sender and request number
+
+    def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
+        """Check that the target of a requested transfer has the leader's entire log."""
+        if not isinstance(request, TimeoutNowRequest):
+            return
+        checker, leader = self._checker, self._cluster.servers[request.header.id]
+        own, target = checker.seen(leader.id), checker.seen(dst.partition(":")[0])
+        is_current = max(own.hard_state.term, target.hard_state.term) == request.term
+        gives_way = leader.id in leader.raft._node.context.failed_to_serve
+        if is_current and not gives_way and len(target.logs) < len(own.logs):
+            checker.violate(
+                "transfer", f"{leader.id} sent TimeoutNow to {dst}, which lacks some of its entries"
+            )
+
+    def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
+        """Check a response to a read or to forwarded commands."""
+        if isinstance(response, ReadIndexResponse):
+            committed, index, term = self._checker.committed, response.index, response.term
+            if index >= len(committed) or committed[index].term != term:
+                self._checker.violate(
+                    "I13", f"{src} sent read index {index}, which is not a committed entry of its term {term}"
+                )
+        elif isinstance(request, AskRequest) and isinstance(response, AskResponse):
+            if request.to.startswith("\0apply\0") and response.data:
+                self._check_place(response.header.id, request.data, response.data)
+
+    def _check_place(self, server: str, request: bytes, response: bytes) -> None:
+        """Check that only the leader of the request's term places its commands, and that its response is final."""
+        term, sender, number, _ = _REQUEST.unpack_from(request)
+        is_leader, first, count, _ = _RESPONSE.unpack_from(response)
+        if not is_leader:
+            return
+        checker, place = self._checker, range(first, first + count)
+        if checker.leader_in_term(term) != server:
+            checker.violate(
+                "I11", f"{server} accepted a forwarded request for term {term}, which it did not lead"
+            )
+        if (earlier := self._places.setdefault((term, sender, number), place)) != place:
+            checker.violate(
+                "I11", f"{server} placed one forwarded request at {list(earlier)} and then at {list(place)}"
+            )

@@ -1,0 +1,47 @@
+"""Forwarded commands that arrive at about the rate that the state machines can apply, or much faster."""
+
+from __future__ import annotations
+
+from ....errors import OutcomeUnknownError
+from ...cluster import SimServer
+from ...sim.violation import Violation
+from ...sim_kv import kv_inside
+from ..targeted import _others
+from .base import AimedFault
+
+_COMMAND_SECONDS = 0.1
+_LOAD_SECONDS = 5.0
+_TIMEOUT = 2.0
+
+
+class Overload(AimedFault):
+    """All state machines are equally slow. Most of their capacity must go to commands that succeed."""
+
+    name = "overload"
+
+    def _inject(self, leader: SimServer) -> None:
+        cluster, rng, requests = self._cluster, self._rng, self._requests
+        if kv_inside(leader.fsm) is None:
+            return
+        cluster.clients_wait, term = True, cluster.checker.last_term
+        for server in cluster.servers.values():
+            server.fsm_delay = _COMMAND_SECONDS
+        senders, load = rng.choices(_others(cluster), k=2), rng.choice([0.8, 2.0, 2.0, 3.0])
+        capacity = _LOAD_SECONDS / _COMMAND_SECONDS
+        requests.errors.clear()
+        for _ in range(round(load * capacity)):
+            requests.timeouts = [None if rng.random() < 0.05 else _TIMEOUT]
+            requests.write(rng.choice(senders), forward=True, count=1)
+            cluster.scheduler.sleep(_COMMAND_SECONDS / load)
+        cluster.scheduler.sleep(_TIMEOUT)
+        succeeded = requests.errors.count(None)
+        unknown = sum(isinstance(error, OutcomeUnknownError) for error in requests.errors)
+        cluster.scheduler.record("overload", load, succeeded, unknown)
+        if succeeded < round(min(load, 1) * capacity) or unknown > 0.1 * capacity:
+            raise Violation(
+                "I14",
+                f"at {load:g} times the capacity of {capacity:g} commands, {succeeded} succeeded and {unknown} "
+                "timed out in the log",
+            )
+        if cluster.checker.last_term > term:
+            raise Violation("office", f"{leader.id} was replaced, although all members are equally slow")

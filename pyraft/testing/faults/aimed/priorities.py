@@ -1,0 +1,62 @@
+"""Leader priorities in a healthy cluster: where leadership moves, when, and how often."""
+
+from __future__ import annotations
+
+from ...cluster import SimServer
+from ...sim.violation import Violation
+from ..targeted import _others
+from .base import AimedFault
+
+_DELAY = 4  # election timeouts; long enough for a claim to lapse meanwhile
+
+
+class Priorities(AimedFault):
+    """Followers restart with priorities. In some runs, their claims are interrupted or overruled by a transfer."""
+
+    name = "priorities"
+
+    def _inject(self, leader: SimServer) -> None:
+        cluster, rng = self._cluster, self._rng
+        # Without pre-votes, any restart may cause an election. Only the first injection starts without priorities.
+        if (
+            len(cluster.servers) < 3
+            or not cluster.config.pre_vote
+            or any(s.settings for s in _others(cluster))
+        ):
+            return
+        delay = _DELAY * cluster.config.election_timeout
+        rival, best = rng.sample(_others(cluster, leader), 2)
+        twist = rng.choice(["equal rival", "lower rival", "restart", "lapse"])
+        cluster.scheduler.record("priorities", best.id, twist)
+        if twist == "lower rival":
+            self._prefer(rival, 1, delay)
+            self._expect(leader, 0.3 * delay, "before any claim was due")
+        self._prefer(best, 2, delay)
+        if twist in ("restart", "lapse"):
+            self._expect(leader, 0.6 * delay, "before any claim was due")
+            if twist == "lapse":
+                self._hold(best, "-priority")
+                cluster.scheduler.sleep(0.6 * delay)
+                self._heal()
+            else:
+                cluster.restart(best)
+        self._expect(leader, 0.9 * delay, f"before the claim of {best.id} was due")
+        self._expect(best, 1.1 * delay, f"when the claim of {best.id} was due")
+        if twist == "equal rival":
+            self._prefer(rival, 2, delay)
+            self._expect(best, 1.5 * delay, "although no member has a higher priority")
+        elif rng.random() < 0.5:
+            self._requests.transfer(leader)
+            self._expect(leader, 2.5 * delay, f"after a requested transfer to {leader.id}")
+
+    def _prefer(self, server: SimServer, priority: int, delay: float) -> None:
+        server.settings = {"leader_priority": priority, "leader_priority_delay": delay}
+        self._cluster.restart(server)
+
+    def _expect(self, leader: SimServer, seconds: float, situation: str) -> None:
+        """Check that ``leader`` keeps or takes the leadership in the next ``seconds``, and that no other does."""
+        cluster, leaders = self._cluster, self._cluster.checker.observed.leaders
+        known, expected = len(leaders), [] if cluster.current_leader() is leader else [leader.id]
+        cluster.scheduler.sleep(seconds)
+        if (elected := list(leaders.values())[known:]) != expected:
+            raise Violation("office", f"the new leaders were {elected} instead of {expected} {situation}")
