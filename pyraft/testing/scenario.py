@@ -33,6 +33,7 @@ from ..runtime.limits import Limits
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
 from .faults.aimed.ambush import Ambush
+from .faults.aimed.errands import Errands
 from .faults.aimed.lasting import Lasting
 from .faults.aimed.overload import Overload
 from .faults.aimed.priorities import Priorities
@@ -70,7 +71,7 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 _VERSION = 1
 _MAX_SERVERS = 25
 LONG_PROBABILITY = 0.004  # A long seed takes as much CPU time as a hundred short ones.
-_LASTING_PROBABILITY = 0.38  # that a short seed has a lasting fault, priorities or overload
+_SCRIPT_PROBABILITY = 0.42  # that a short seed has a lasting fault, priorities, overload or errands
 _EXCERPT_PROBABILITY = 0.04  # that a short seed is the beginning of a long one
 _EXCERPT_SECONDS = 2.0
 _EPISODE_PROBABILITY = 0.25  # the probability that a long seed runs episodes instead of other faults
@@ -84,6 +85,7 @@ WORKLOADS = ("core", "service", "on-disk", "releases")
 """The workloads: commands submitted directly to ``Raft``, real clients that use the key-value service, direct
 commands to a state machine on disk, and real clients of an application whose releases are being deployed."""
 
+_SCRIPTS = (Priorities.name, Overload.name, Errands.name)
 _OWN_FSM = {"service": "Sessions(Store())", "releases": "its own application"}
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
@@ -307,6 +309,8 @@ def _supports_fault(workload: str, name: str) -> bool:
     """Return whether a workload can run with the named fault."""
     if workload == "releases":
         return KIND_OF[name] in RELEASE_FAULTS
+    if name in _SCRIPTS:
+        return workload != "service"
     return KIND_OF[name] not in (OlderBackups, *(CORE_FAULTS if workload == "service" else SERVICE_FAULTS))
 
 
@@ -431,13 +435,9 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
     if roll < (0.4 if is_service else _EXCERPT_PROBABILITY):
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
-    if roll > 1 - _LASTING_PROBABILITY and not is_service:
-        (kind,) = rng.choices([Lasting.name, Priorities.name, Overload.name], [30, 6, 2])
-        faults = (FaultSpec(kind, 0.01, 1.0, only=(0,)),)
-        seconds = min(scenario.seconds, 1.0)
-        return replace(
-            scenario, seconds=seconds, config=config, limits={}, faults=faults, clients=(ClientSpec(2.0),)
-        )
+    if roll > 1 - _SCRIPT_PROBABILITY and not is_service:
+        (kind,) = rng.choices([Lasting.name, *_SCRIPTS], [28, 5, 3, 6])
+        return _with_script(scenario, kind, config["lease_reads"])
     timeout = rng.choice([0.1, 0.1, 0.1, 0.3, 0.3, 1.0])
     config |= {
         "heartbeat_timeout": timeout,
@@ -456,6 +456,20 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
         clients=scenario.clients if is_service else (client,),
         faults=(FaultSpec(Ambush.name, timeout / 4, 0.001),),
         preempt_lines=0.03 if rng.random() < 0.03 and not is_service else 0.0,
+    )
+
+
+def _with_script(scenario: Scenario, kind: str, lease_reads: bool) -> Scenario:
+    """Return a short scenario that injects one fault once, with the default settings that its checks assume."""
+    return replace(
+        scenario,
+        seconds=min(scenario.seconds, 1.0),
+        config={"lease_reads": lease_reads},
+        limits={},
+        faults=(FaultSpec(kind, 0.01, 1.0, only=(0,)),),
+        clients=(ClientSpec(2.0),),
+        preempt_lines=0.0,
+        short=True,
     )
 
 

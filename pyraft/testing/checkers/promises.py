@@ -39,9 +39,13 @@ class PromiseChecker:
                 self._checker.violate(
                     "I13", f"{src} sent read index {index}, which is not a committed entry of its term {term}"
                 )
-        elif isinstance(request, AskRequest) and isinstance(response, AskResponse):
-            if request.to.startswith("\0apply\0") and response.data:
-                self._check_place(response.header.id, request.data, response.data)
+        elif (
+            isinstance(request, AskRequest)
+            and isinstance(response, AskResponse)
+            and request.to.startswith("\0apply\0")
+            and response.data
+        ):
+            self._check_place(response.header.id, request.data, response.data)
 
     def _check_place(self, server: str, request: bytes, response: bytes) -> None:
         """Check that only the leader of the request's term places its commands, and that its response is final."""

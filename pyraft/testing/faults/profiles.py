@@ -13,6 +13,7 @@ from typing import NamedTuple
 from ...errors import ConfigError
 from . import disk, election, membership, network, process, replication, restore, snapshot, threads
 from .aimed.ambush import Ambush
+from .aimed.errands import Errands
 from .aimed.lasting import Lasting
 from .aimed.overload import Overload
 from .aimed.priorities import Priorities
@@ -81,6 +82,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     Episodes,
     Ambush,
     Lasting,
+    Errands,
     Overload,
     Priorities,
     CrashAtPoint,

@@ -13,6 +13,7 @@ from ..cluster import check_compatible
 from ..faults.episodes import Episodes
 from ..faults.profiles import KINDS
 from ..scenario import (
+    _SCRIPTS,
     KIND_OF,
     LONG_PROBABILITY,
     OF_SHORT_COMMANDS,
@@ -21,6 +22,7 @@ from ..scenario import (
     FaultSpec,
     Scenario,
     _supports_fault,
+    _with_script,
     draw_scenario,
     is_long,
 )
@@ -68,7 +70,9 @@ class ScenarioOptions:
         changes: dict[str, Any] = {"fsm": self.fsm}
         if self.clients is not None or self.rate is not None:
             changes["clients"] = self._clients(drawn)
-        if self.faults is not None and not has_episodes:
+        if self.faults is not None and len(self.faults) == 1 and self.faults[0] in _SCRIPTS:
+            drawn = _with_script(drawn, self.faults[0], drawn.config.get("lease_reads", False))
+        elif self.faults is not None and not has_episodes:
             changes["faults"] = _faults(self.faults, seed, workload)
             check_compatible([KIND_OF[fault.kind] for fault in changes["faults"]])
         if self.fsm:  # Drop the size limits drawn for KvFsm, because the user's commands may be longer.

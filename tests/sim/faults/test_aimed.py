@@ -9,9 +9,13 @@ from math import inf
 import pytest
 
 from pyraft import ConfigError
+from pyraft.core.coordination.priority import LeaderPriority
+from pyraft.core.forwarding.admission import Admission
 from pyraft.core.leader.forwarded import ForwardedCommands
 from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
+from pyraft.core.roles.follower import Follower
+from pyraft.core.state.events import CommandsForwarded
 from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
 from pyraft.testing.faults.aimed.triggers import Rule, Triggers
@@ -33,7 +37,15 @@ def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
 
 @pytest.mark.parametrize(
     ("fault", "workload"),
-    [("ambush", "core"), ("ambush", "on-disk"), ("ambush", "service"), ("lasting fault", "core")],
+    [
+        ("ambush", "core"),
+        ("ambush", "on-disk"),
+        ("ambush", "service"),
+        ("lasting fault", "core"),
+        ("errands", "core"),
+        ("priorities", "core"),
+        ("overload", "on-disk"),
+    ],
 )
 def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workload):
     (scenario,) = drawn(fault, 1, workload=workload, servers=3, seconds=1.0)
@@ -47,6 +59,13 @@ def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workloa
 def test_ambush_works_with_any_number_of_servers(servers):
     for scenario in drawn("ambush", 3, servers=servers, seconds=1.0):
         assert run_scenario(scenario).failure is None
+
+
+@pytest.mark.parametrize("fault", ["errands", "priorities", "overload"])
+def test_fault_with_tight_bounds_gets_its_settings_when_it_is_selected(fault):
+    result = run_scenario(ScenarioOptions(servers=3, faults=(fault,)).scenario(1))
+
+    assert result.failure is None and len(result.strikes) == 1
 
 
 def test_rule_lets_heartbeats_pass_while_entries_are_lost():
@@ -65,6 +84,12 @@ def forget_forwarded_requests(self, request, add=ForwardedCommands.add):
     add(self, request)
 
 
+def accept_any_term(self, request, add=ForwardedCommands.add):
+    add(
+        self, CommandsForwarded(request.respond, self._term, request.sender, request.number, request.commands)
+    )
+
+
 def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
     return self._state.leader is not None and forbids(self, candidate)
 
@@ -77,6 +102,10 @@ def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
         (LeaseGrant, "forbids", forget_grant_with_leader, "ambush", "I13"),
         (ReadIndexRounds, "fail_all", lambda *_: None, "ambush", "rest"),
         (LeadershipTransfer, "advance", lambda *_: None, "lasting fault", "I14"),
+        (ForwardedCommands, "add", accept_any_term, "ambush", "I11"),
+        (Admission, "room", lambda *_: 100, "overload", "latency"),
+        (LeaderPriority, "_is_held", lambda _: False, "priorities", "office"),
+        (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency"),
     ],
 )
 def test_short_seeds_find_the_bug(monkeypatch, owner, name, bug, fault, invariant):

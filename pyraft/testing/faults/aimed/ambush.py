@@ -76,9 +76,11 @@ class Ambush(AimedFault):
         self._is_striking = cluster.network.is_tampered_with = True
         # The service workload has no such clients, and only its applications can write.
         cluster.clients_wait = rng.random() < 0.5 and bool(cluster.clients)
-        if (roll := rng.random()) < 0.45:
+        if (roll := rng.random()) < 0.4:
             self._pass_by(victim)
-        elif roll < 0.75:
+        elif roll < 0.55:
+            self._outrun(victim)
+        elif roll < 0.8:
             for _ in range(3):
                 self._force_retry(rng.choice(_others(cluster, self._leader()) or [victim]))
         else:
@@ -157,6 +159,8 @@ class Ambush(AimedFault):
         """
         cluster, rng, leader, requests = self._cluster, self._rng, self._leader(), self._requests
         bait, kinds = rng.choice([(requests.forward, ("ask",)), rng.choice(self._baits)])
+        if rng.random() < 0.2:  # The request and its retry then wait side by side.
+            self._hold(leader, "-main")
         bait(server)
         self._triggers.wait((rng.choice(kinds), rng.choice(["sent", "answered"])), 0, inf, 2 * _ROUND_TRIPS)
         changes = rng.choice([[], [self._restart], [self._transfer], [self._reelect]])
@@ -168,11 +172,35 @@ class Ambush(AimedFault):
         for step in rng.sample(steps, len(steps)):
             cluster.scheduler.sleep(rng.choice([0.0, 0.003, _ROUND_TRIPS / 2]))
             step()
+        # A probe precedes the retry of a forwarded command.
+        if rng.random() < 0.2 and self._triggers.wait(("other", "answered"), 0, 0.0, 2 * _ROUND_TRIPS):
+            cluster.crash(leader, power_loss=True)
         cluster.scheduler.sleep(2 * _ROUND_TRIPS)
+        self._heal()
         if cluster.current_leader() is None:
-            cluster.revive_all()
             requests.campaign(rng.choice([leader, server]))
             cluster.scheduler.sleep(_ROUND_TRIPS)
+
+    def _outrun(self, server: SimServer) -> None:
+        """Stall a thread in the middle of a request, until its result is stale and another request is waiting."""
+        cluster, rng, requests = self._cluster, self._rng, self._requests
+        bait, kind, threads = rng.choice(
+            [
+                (requests.read, "read", ("-call", "-call", "-read", "-main", "-fsm")),
+                (requests.forward, "ask", ("-apply", "-apply-call", "-fsm")),
+                (self._overtake, "snapshot", ("-snapshot-", "-snapshot-", "-fsm")),
+            ]
+        )
+        bait(server)
+        self._triggers.wait((kind, "received"), 0, 0.0, self._timeout)
+        cluster.scheduler.sleep(rng.random() * 0.001)
+        self._hold(server, rng.choice(threads), spares_new=True)
+        cluster.scheduler.sleep(_ROUND_TRIPS / 2)
+        rng.choice([requests.write, requests.write, self._transfer, self._depose])(self._leader())
+        cluster.scheduler.sleep(_ROUND_TRIPS)
+        (requests.forward if kind == "ask" else requests.read)(server)
+        cluster.scheduler.sleep(rng.choice([_ROUND_TRIPS, 1.3 * self._timeout, 1.3 * self._timeout]))
+        self._heal()
 
     def _batter(self, server: SimServer) -> None:
         """Interrupt a request with a few blows in random order."""
@@ -344,7 +372,11 @@ class Ambush(AimedFault):
         self._add_rule(minority, majority, _LOG if is_only_deaf else kinds, delay)
         if rng.random() < 0.4:
             self._hold(leader, "-main")
-        if rng.random() < 0.8:
+        if majority and rng.random() < 0.15:  # A restart also makes a server forget its leader.
+            for other in majority:
+                cluster.revive(other)
+            self._requests.campaign(rng.choice(majority))
+        elif rng.random() < 0.8:
             cluster.scheduler.sleep(_ROUND_TRIPS / 4)  # A heartbeat in transit would undo the refusal.
             self._refuse(rng.choice(majority or minority), majority)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from math import inf
 from random import Random
 
 from ...checkers.promises import PromiseChecker
@@ -54,11 +55,14 @@ class AimedFault(Fault):
         self._cluster.clients_wait = False
         return leader
 
-    def _hold(self, server: SimServer, thread: str) -> None:
+    def _hold(self, server: SimServer, thread: str, spares_new: bool = False) -> None:
         rule, group = object(), server.group
+        last = max(group.tasks, default=0) if spares_new else inf
         self._holds.append(rule)
         self._cluster.scheduler.record("starve", thread, server.id)
-        self._cluster.scheduler.hold(rule, lambda task: task.group is group and thread in task.name)
+        self._cluster.scheduler.hold(
+            rule, lambda task: task.group is group and thread in task.name and task.number <= last
+        )
 
     def _heal(self) -> None:
         cluster = self._cluster

@@ -42,7 +42,7 @@ class Lasting(AimedFault):
         followers = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         minority = followers[: len(followers) // 2]
         victims = rng.choice([*[[leader]] * 5, minority, *[followers, [leader, *followers]] * 2])
-        fault = rng.choice([*LastingFault, LastingFault.LARGE_MESSAGES_LOST, _HUNG_MAIN, _BACKLOG])
+        fault = rng.choice([*LastingFault, LastingFault.LARGE_MESSAGES_LOST, _HUNG_MAIN, _BACKLOG, _BACKLOG])
         twist = ""
         if len(victims) <= len(minority):
             twist = rng.choice(["successor", "successor", "priority", "restart", "transfer", "transfer"])

@@ -12,6 +12,7 @@ from .base import AimedFault
 _COMMAND_SECONDS = 0.1
 _LOAD_SECONDS = 5.0
 _TIMEOUT = 2.0
+_MAX_BACKLOG_SECONDS = 1.35
 
 
 class Overload(AimedFault):
@@ -28,11 +29,13 @@ class Overload(AimedFault):
             server.fsm_delay = _COMMAND_SECONDS
         senders, load = rng.choices(_others(cluster), k=2), rng.choice([0.8, 2.0, 2.0, 3.0])
         capacity = _LOAD_SECONDS / _COMMAND_SECONDS
-        requests.errors.clear()
         for _ in range(round(load * capacity)):
             requests.timeouts = [None if rng.random() < 0.05 else _TIMEOUT]
             requests.write(rng.choice(senders), forward=True, count=1)
             cluster.scheduler.sleep(_COMMAND_SECONDS / load)
+        backlog = (leader.raft.last_index - leader.raft.applied_index) * _COMMAND_SECONDS
+        if backlog > _MAX_BACKLOG_SECONDS:
+            raise Violation("latency", f"forwarded commands have built a backlog of {backlog:g} s in the log")
         cluster.scheduler.sleep(_TIMEOUT)
         succeeded = requests.errors.count(None)
         unknown = sum(isinstance(error, OutcomeUnknownError) for error in requests.errors)
@@ -43,5 +46,19 @@ class Overload(AimedFault):
                 f"at {load:g} times the capacity of {capacity:g} commands, {succeeded} succeeded and {unknown} "
                 "timed out in the log",
             )
+        self._check_share(self._settle(), senders[0])
         if cluster.checker.last_term > term:
             raise Violation("office", f"{leader.id} was replaced, although all members are equally slow")
+
+    def _check_share(self, leader: SimServer, sender: SimServer) -> None:
+        """Check that a forwarded command enters the log, although plain commands keep the backlog high."""
+        cluster, requests = self._cluster, self._requests
+        cluster.clients_wait, requests.timeouts = True, [None]
+        for _ in range(20):
+            requests.write(leader, count=1)
+        cluster.scheduler.sleep(3 * _COMMAND_SECONDS)
+        last_index = leader.raft.last_index
+        requests.write(sender, forward=True, count=1)
+        cluster.scheduler.sleep(5 * _COMMAND_SECONDS)
+        if leader.raft.last_index == last_index:
+            raise Violation("I14", f"plain commands keep a command from {sender.id} out of the log")

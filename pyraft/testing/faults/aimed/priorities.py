@@ -11,22 +11,17 @@ _DELAY = 4  # election timeouts; long enough for a claim to lapse meanwhile
 
 
 class Priorities(AimedFault):
-    """Followers restart with priorities. In some runs, their claims are interrupted or overruled by a transfer."""
+    """Followers restart with priorities. Their claims are contested, interrupted or overruled by a transfer."""
 
     name = "priorities"
 
     def _inject(self, leader: SimServer) -> None:
         cluster, rng = self._cluster, self._rng
-        # Without pre-votes, any restart may cause an election. Only the first injection starts without priorities.
-        if (
-            len(cluster.servers) < 3
-            or not cluster.config.pre_vote
-            or any(s.settings for s in _others(cluster))
-        ):
+        if len(cluster.servers) < 3:
             return
         delay = _DELAY * cluster.config.election_timeout
         rival, best = rng.sample(_others(cluster, leader), 2)
-        twist = rng.choice(["equal rival", "lower rival", "restart", "lapse"])
+        twist = rng.choice(["lower rival", "restart", "lapse"])
         cluster.scheduler.record("priorities", best.id, twist)
         if twist == "lower rival":
             self._prefer(rival, 1, delay)
@@ -41,13 +36,12 @@ class Priorities(AimedFault):
             else:
                 cluster.restart(best)
         self._expect(leader, 0.9 * delay, f"before the claim of {best.id} was due")
-        self._expect(best, 1.1 * delay, f"when the claim of {best.id} was due")
-        if twist == "equal rival":
-            self._prefer(rival, 2, delay)
-            self._expect(best, 1.5 * delay, "although no member has a higher priority")
-        elif rng.random() < 0.5:
+        self._expect(best, 0.7 * delay, f"when the claim of {best.id} was due")
+        self._prefer(rival, 2, delay)
+        self._expect(best, 1.3 * delay, "although no member has a higher priority")
+        if rng.random() < 0.5:
             self._requests.transfer(leader)
-            self._expect(leader, 2.5 * delay, f"after a requested transfer to {leader.id}")
+            self._expect(leader, 1.5 * delay, f"after a requested transfer to {leader.id}")
 
     def _prefer(self, server: SimServer, priority: int, delay: float) -> None:
         server.settings = {"leader_priority": priority, "leader_priority_delay": delay}
