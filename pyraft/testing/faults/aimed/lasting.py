@@ -61,7 +61,12 @@ class Lasting(AimedFault):
             leader = self._settle()
         self._requests.padding = min(MAX_MESSAGE_BYTES, cluster.config.max_command_bytes // 2)
         self._observe(fault, victims, leader, "" if twist == "successor" else twist)
-        if twist == "successor" and cluster.current_leader() is not leader:
+        if twist == _NARROW:
+            # Unlike TCP, a simulated stream never resumes after a loss, and its timeout may be minutes by now.
+            self._heal()
+            for server in minority:
+                cluster.network.reset(leader.address, server.address)
+        elif twist == "successor" and cluster.current_leader() is not leader:
             self._heal()
             leader = self._settle()
             self._observe(fault, [leader], leader, "")
