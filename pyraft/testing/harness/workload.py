@@ -132,8 +132,9 @@ def _submit_and_wait(
             outcome.error = None  # Set this last, because the client may read the outcome at any moment.
         except Exception as error:
             outcome.fail(error)
-            if forward and server not in checker.voter_sets.member_servers():
-                outcome.in_haste = True  # Only a member is sure to find a leader.
+            has_moved = all(member.address != server.address for member in checker.members.servers)
+            if forward and (server not in checker.voter_sets.member_servers() or has_moved):
+                outcome.in_haste = True  # Only a member at its configured address is sure to find a leader.
             outcome.gave_up = isinstance(error, TimeoutError) and not future.done()
             if future.has_raised and future.exception() is error:
                 outcome.has_raised = True

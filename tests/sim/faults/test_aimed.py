@@ -68,6 +68,11 @@ def test_fault_with_tight_bounds_gets_its_settings_when_it_is_selected(fault):
     assert result.failure is None and len(result.strikes) == 1
 
 
+@pytest.mark.slow
+def test_forwarded_command_may_time_out_on_a_member_whose_address_changed_after_the_faults():
+    assert run_scenario(draw_scenario(30140)).failure is None
+
+
 def test_rule_lets_heartbeats_pass_while_entries_are_lost():
     with SimCluster(3, 1) as cluster:
         leader, triggers = cluster.leader(), Triggers(cluster)
