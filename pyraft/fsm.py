@@ -249,6 +249,7 @@ class Capabilities:
         encode_batch: Does the same for a batch, given its entries, their results and a fallback for one result.
         schema: Returns the ``Schema`` of the class version that holds the state, if it has ``@command`` methods.
         needs_commit_before: Returns whether an on-disk state must commit the earlier entries before this one.
+        problems: Returns how the code does not fit the state, on any thread.
     """
 
     fsm: FSM
@@ -262,6 +263,7 @@ class Capabilities:
     encode_batch: Callable[..., Sequence[bytes]] | None = None
     schema: Callable[[], Any] | None = None
     needs_commit_before: Callable[[Log], bool] | None = None
+    problems: Callable[[], Sequence[str]] = tuple
 
     def capture_digest(self) -> Callable[[], bytes]:
         """Capture the state, and return a function that computes its digest. See the function of this name."""

@@ -184,6 +184,8 @@ class Raft(Generic[_FSM_co]):
         self._runtime = ThreadRuntime() if runtime is None else runtime
         self._fork_guard = ForkGuard()
         self._started = False
+        self._guard: Callable[..., None] | None = None
+        self._fsm_problems = capabilities_of(fsm).problems
         self._transport = transport
         self._lock = self._runtime.lock()
         disk = _disk_fsm(self._runtime, fsm, state_directory)
@@ -501,6 +503,7 @@ class Raft(Generic[_FSM_co]):
         timeout: float | None,
         future: IndexFuture[Any],
         forward: bool = False,
+        is_guarded: bool = True,
     ) -> None:
         """Queue a proposal for the leader loop, or fail ``future`` if the server cannot accept it."""
         if data.__class__ is not bytes or extensions.__class__ is not bytes:
@@ -515,6 +518,10 @@ class Raft(Generic[_FSM_co]):
             self._check_usable()
         if timeout is not None:  # Like the condition above, this one saves a function call per command.
             timeout = checked_timeout(timeout)
+        if self._guard is not None and is_guarded and (forward or self._state.role is _LEADER):
+            submit = partial(self._propose, type, data, extensions, timeout, future, forward, False)
+            self._guard(data, extensions, timeout, future, submit)
+            return
         if forward:
             command = Command(data, extensions, self._runtime.now(), timeout, future)
             self._node.forwarder.put(command, may_wait=True)
@@ -1208,7 +1215,7 @@ class Raft(Generic[_FSM_co]):
         # be replaced concurrently.
         commit_index, configurations = state.commit_index, state.configurations
         divergences, stalls = context.divergences.current(), self._node.coordinator.progress.problems()
-        reports = (*stalls, *context.fsm.replay.problems(), *map(str, divergences))
+        reports = (*stalls, *context.fsm.replay.problems(), *map(str, divergences), *self._fsm_problems())
         return Status(
             id=self._config.local_id,
             address=self._transport.local_address,
@@ -1450,8 +1457,25 @@ class RaftInternals:
     def apply(self, data: bytes, extensions: bytes) -> ApplyFuture:
         """Like ``Raft.apply_log`` with a timeout of 0, but without the cost of encoding a ``Log``."""
         future = ApplyFuture(self._raft._runtime)
-        self._raft._propose(COMMAND, data, extensions, 0.0, future)
+        self._raft._propose(COMMAND, data, extensions, 0.0, future, False, False)
         return future
+
+    def forward(self, extensions: bytes, timeout: float) -> ApplyFuture:
+        """Append one of pyraft's own entries from any member. On the leader, it may exceed ``max_command_bytes``."""
+        raft = self._raft
+        future = ApplyFuture(raft._runtime)
+        if raft._state.role is _LEADER:
+            raft._proposals.put((COMMAND, b"", extensions, future), 0.0)
+        else:
+            raft._node.forwarder.put(Command(b"", extensions, raft._runtime.now(), timeout, future))
+        return future
+
+    def guard_proposals(self, guard: Callable[..., None] | None) -> None:
+        """Pass the application's commands and barriers through ``guard``, which must not block.
+
+        It receives the data, the extensions, the timeout, the future, and a function that submits the entry.
+        """
+        self._raft._guard = guard
 
     @property
     def admission(self) -> Admission:

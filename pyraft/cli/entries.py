@@ -12,7 +12,7 @@ from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
 from ..log import Log, LogType
 from ..store import commands
 from ..store.calls import decode_call
-from ..store.extensions import Do, EnableStore, End, Open, SetLimit, read_extension
+from ..store.extensions import Do, EnableStore, End, Open, SetLimit, _SetManifests, read_extension
 from .output import printable
 
 _MAX_CHARACTERS = 60
@@ -69,6 +69,8 @@ def _describe_command(log: Log) -> str:
             return f"end session {session}: " + (
                 f"expired in term {term}" if term else "closed by its client"
             )
+        case _SetManifests():
+            return "record the manifest"
         case EnableStore():
             return "enable keys, locks and queues beside the state machine"
         case SetLimit(name, value):

@@ -139,6 +139,12 @@ def assigned_attributes(members: Iterable[object]) -> tuple[dict[str, set[type]]
     return assigned, is_dynamic
 
 
+def mentioned_names(members: Iterable[object]) -> set[str]:
+    """Return the attributes, global names and string literals in the code of ``members``."""
+    codes = list(_reachable_code(members))
+    return {name for code in codes for name in (*code.co_names, *code.co_consts) if isinstance(name, str)}
+
+
 def _stored_type(value: Instruction, owner: Instruction, store: Instruction) -> type:
     """Return the literal's type if the instructions form ``variable.name = literal``, or else ``object``."""
     # At a jump target, the value may come from another branch, as in ``self.name = value or []``.

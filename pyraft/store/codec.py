@@ -107,6 +107,9 @@ _UINT32_RESULT = partial(Struct(">3sI").pack, _SUCCESS_PREFIX + b"\xce")
 OUT_OF_ORDER = "OutOfOrder"
 TOO_MANY_UNACKNOWLEDGED = "TooManyUnanswered"
 RESULT_DISCARDED = "AnswerGone"
+TOO_EARLY = "ClassVersionTooLow"
+TOO_LATE = "ClassVersionTooOld"
+_UNKNOWN_COMMAND = "unknown"  # The stored value of an UnknownCommandError.
 
 
 ERROR_DETAILS = "pyraft-error"
@@ -117,6 +120,10 @@ class StoredError(CommandFailedError):
     """An application's exception that carries the fields of its stored result."""
 
     _stored: list[Any]
+
+
+class UnknownCommandError(CommandFailedError, ConfigError):
+    """A call is retired, or no member has it. Programs may catch that as ConfigError, as without a manifest."""
 
 
 def is_library_kind(kind: str) -> bool:
@@ -175,6 +182,8 @@ def _error_fields(error: BaseException) -> list[Any]:
             return ["StateFullError", "", error.what]
         case SessionEndedError():
             return ["SessionEndedError", "", error.session]
+        case UnknownCommandError():
+            return [error.kind, _storable(error.text), _UNKNOWN_COMMAND]
         case CommandFailedError() if error.kind in _TEXTS:
             return [error.kind, "", error.value]
         case CommandFailedError():
@@ -241,6 +250,8 @@ def _decode_error(kind: str, text: str, value: Any) -> RaftError:
             return QueueFullError(queue, max_size)
         case "StateFullError", str():
             return StateFullError(value)
+    if kind in (TOO_EARLY, TOO_LATE) and value == _UNKNOWN_COMMAND:
+        return UnknownCommandError(kind, text)
     make_text = _TEXTS.get(kind)
     if make_text is None or text:
         return CommandFailedError(kind, _for_display(text) if kind == "ConfigError" else text, value)

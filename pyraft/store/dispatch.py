@@ -8,10 +8,18 @@ from ..errors import ConfigError
 from ..fsm import FSM, OnDiskFSM
 from ..log import Log
 from . import commands
-from .calls import Call, is_typed, pack_typed, typed_version
+from .calls import MIGRATE, Call, decode_call, is_query, is_typed, pack_typed, typed_version
 from .codec import as_query_answer, command_error, pack_refusal
 from .domain import machine
-from .domain.machine import check_call, class_version, is_machine, run_query, without_migration
+from .domain.fit import Difference
+from .domain.machine import (
+    check_call,
+    class_version,
+    is_machine,
+    run_query,
+    unusable_terms,
+    without_migration,
+)
 from .limits import check_limits
 from .replicated import Replicated
 from .sessions import Sessions
@@ -31,6 +39,27 @@ def check_command(fsm: FSM, data: bytes) -> None:
         commands.check(data)
     elif _is_call(inner, data):
         check_call(inner, data)
+
+
+def check_request(fsm: FSM, data: bytes) -> None:
+    """Like ``check_command``, but pass a call that the leader judges by the code of all members."""
+    try:
+        check_command(fsm, data)
+    except ConfigError:
+        check_command_limits(fsm, data)
+        call = call_in(fsm, data)
+        if call is None or not isinstance(fsm, Sessions) or (call.name == MIGRATE and call.arguments):
+            raise
+        if call.version <= class_versions(fsm)[1] and not any(unusable_terms(_unwrap(fsm), call)):
+            raise
+
+
+def call_in(fsm: FSM, data: bytes) -> Call | None:
+    """Return the call of a ``@command`` that ``data`` is for ``fsm``, or None."""
+    try:
+        return decode_call(data) if _is_call(_unwrap(fsm), data) and not is_query(data) else None
+    except ConfigError:
+        return None
 
 
 def check_command_limits(fsm: FSM, data: bytes) -> None:
@@ -72,10 +101,10 @@ def class_versions(fsm: FSM) -> tuple[int, int]:
     return (class_version(inner), inner.__pyraft_schema__.version) if is_machine(inner) else (1, 1)
 
 
-def renamed_attributes(fsm: FSM) -> tuple[list[str], list[str]] | None:
-    """Return the attributes that only the restored snapshot has and those that only the class has, if both exist."""
+def differences(fsm: FSM) -> list[Difference]:
+    """Return how the code of ``fsm`` does not fit the state that it has loaded."""
     inner = _unwrap(fsm)
-    return inner._replicated.renamed if isinstance(inner, Replicated) else None
+    return inner._replicated.differences if is_machine(inner) else []
 
 
 def required_class_version(fsm: FSM, data: bytes) -> int:
@@ -100,11 +129,10 @@ def harmless_form(fsm: FSM, data: bytes, cluster_version: int) -> bytes:
         return b""
     if required_class_version(fsm, data):
         return without_migration(inner, data) or b""
-    if (typed_version(data) or 1) < class_version(inner):
-        try:
-            check_command(fsm, data)  # It may have been validated before a migration that removed its method.
-        except ConfigError:
-            return b""
+    try:
+        check_request(fsm, data)  # The state or its manifest may have changed since it was validated.
+    except ConfigError:
+        return b""
     return data
 
 
@@ -115,17 +143,21 @@ def rejected_form(fsm: FSM, cluster_version: int) -> bytes | None:
     return pack_typed(Call("", [], 1, 0)) if cluster_version >= SQLITE_CALLS else None
 
 
-def try_migration(fsm: FSM, version: int, log: Log | None = None) -> None:
+def try_migration(fsm: FSM, version: int, log: Log | None = None) -> list[Difference]:
     """Run the migrations up to ``version`` without changing the state, on the FSM thread or offline.
 
     Args:
         log: The source of ``command_context``. By default, that uses the local clock.
 
+    Returns:
+        What the migrations discard without saying so.
+
     Raises:
         UpdateNeededError: A migration failed. Its exception is the cause.
     """
-    if version > class_versions(fsm)[0]:
-        machine.try_migration(_unwrap(fsm), version, log or machine.local_entry())
+    if version <= class_versions(fsm)[0]:
+        return []
+    return machine.try_migration(_unwrap(fsm), version, log or machine.local_entry())
 
 
 def _is_call(inner: FSM, data: bytes) -> bool:

@@ -64,7 +64,14 @@ class SetLimit(NamedTuple):
     value: int
 
 
-Extension = Open | Do | End | SetLimit | EnableStore
+class _SetManifests(NamedTuple):
+    """A request to replace the manifests, if they still have the checksum ``replaces``."""
+
+    replaces: bytes
+    packed: bytes
+
+
+Extension = Open | Do | End | SetLimit | EnableStore | _SetManifests
 
 
 def open_session(ttl: float) -> bytes:
@@ -178,6 +185,8 @@ def _checked(fields: list[Any]) -> Extension:
             return SetLimit(name, value)
         case ["enable_store"]:
             return EnableStore()
+        case ["manifests", bytes(replaces), bytes(packed)]:
+            return _SetManifests(replaces, packed)
     raise ConfigError(
         f"invalid session arguments: ttl must be at most {LONGEST_TTL:.10g} seconds, numbers must be "
         "non-negative integers, and the sequence number must be at least 1 with a session and 0 without one"

@@ -7,6 +7,7 @@ could clash with a method of their subclasses.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from ..log import Log
@@ -24,6 +25,7 @@ NO_SESSION = extensions._NO_SESSION
 preferred_version = commands._preferred_version
 report_delay_time = commands._report_time
 report_ttl_time = commands._report_ttl_time
+set_manifests = partial(extensions._encode, "manifests")
 
 
 class StoreCursor(NamedTuple):
@@ -65,6 +67,11 @@ class SessionsInternals:
     def without_client(self) -> int:
         """The number of open sessions that no client keeps alive."""
         return self._sessions._table.without_client
+
+    @property
+    def manifests(self) -> bytes:
+        """The packed manifests, or empty bytes."""
+        return self._sessions._table.manifests
 
     def store_entry(self, command: bytes) -> Log:
         """Return an entry that applies ``command`` to the store, be that the state machine or beside it."""

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -19,7 +18,7 @@ from ..errors import (
 )
 from ..fsm import FSM, Capabilities, ConfigurationStore, Digest
 from ..log import Log
-from ..runtime.introspection import annotated_names, assigned_attributes
+from ..runtime.introspection import annotated_names, assigned_attributes, mentioned_names
 from .calls import (
     MARK,
     MIGRATION_PENDING,
@@ -30,6 +29,7 @@ from .codec import (
     UNSUPPORTED_ASSIGNMENT,
 )
 from .domain.context import current_context
+from .domain.fit import ADD_VERSION, Difference, Severity
 from .domain.machine import (
     TYPE_ADVICE,
     Bookkeeping,
@@ -45,6 +45,7 @@ from .domain.machine import (
 )
 from .domain.machine import UpdateNeededError as UpdateNeededError
 from .domain.machine import encode_migration as encode_migration
+from .domain.manifest import Manifest
 from .domain.schema import Schema, Types
 from .domain.snapshot import add_header, split_header
 from .domain.values import UnknownTypeError, is_model_type
@@ -59,8 +60,6 @@ from .replicated_state import (
     unpack_state,
 )
 
-_log = logging.getLogger(__name__)
-
 _in_override: ContextVar[bool] = ContextVar("pyraft_in_override", default=False)
 
 
@@ -70,13 +69,15 @@ class _Bookkeeping(Bookkeeping):
     Attributes:
         state: The tracker of the object's attributes, or None until a server uses the object.
         has_domain_attribute: Whether ``__init__`` has assigned a domain value.
-        renamed: The result of ``dispatch.renamed_attributes``.
+        added: The attributes that the restored snapshot lacked, so that they got their initial values.
+        drift: The result of ``describe_drift`` for that snapshot, as far as it still holds.
         owner: The object of a newer class version for which this one's ``apply`` runs, or None.
     """
 
     state: Attributes | None = None
     has_domain_attribute = False
-    renamed: tuple[list[str], list[str]] | None = None
+    added: Sequence[str] = ()
+    drift: Mapping[str, str] = {}
     owner: Replicated | None = None
 
     def attach(self, owner: Replicated) -> None:
@@ -96,16 +97,52 @@ class _Bookkeeping(Bookkeeping):
         with self.lock:
             return function(holder_of(owner))
 
-    def migrate(self, owner: Replicated, steps: list[Any], is_trial: bool) -> None:
-        if is_trial:
-            old = _copy(holder_of(owner))
-            for new in map(_copy, steps):
-                _migrate(old, new, new._attach().copy(None))
-                old = new
-            return
-        for new in steps:
-            _migrate(holder_of(owner), new, {})
-            set_holder(owner, new)
+    def migrate(self, owner: Replicated, steps: list[Any], is_trial: bool) -> list[Difference]:
+        discarded = []
+        old = _copy(holder_of(owner)) if is_trial else holder_of(owner)
+        for new in map(_copy, steps) if is_trial else steps:
+            discarded += _migrate(old, new, is_trial)
+            old = new
+            if not is_trial:
+                set_holder(owner, new)
+                self.added, self.drift = (), {}
+        return discarded
+
+    def attribute_names(self, owner: Replicated) -> list[str]:
+        return sorted(self.state.initial_types if self.state else ())
+
+    def stored_differences(self, holder: Replicated, manifest: Manifest | None) -> Iterator[Difference]:
+        initial, owner = holder._replicated.attribute_names(holder), type(holder).__name__
+        for name, text in self.drift.items():
+            # The manifest has neither name if an earlier release dropped the attribute and this one adds another.
+            names = {name, *self.added}
+            is_replaced = (
+                self.added
+                and name not in initial
+                and not (manifest and names.isdisjoint(manifest.attributes))
+            )
+            if is_replaced and any(getattr(holder, each, None) for each in names):
+                yield Difference(
+                    name,
+                    f"{owner} hides stored data: {text}, and it adds {[*self.added]}. Return to the previous code. To "
+                    f"rename an attribute, {ADD_VERSION} with migrate(). If its data is no longer needed, put "
+                    f"`{name} = None` in the class body",
+                    Severity.HIDES_DATA,
+                )
+            else:
+                yield Difference(
+                    name,
+                    f"the snapshot does not match this version of {owner}: {text}. The stored value was restored "
+                    f"unchanged. If this server runs an older version, upgrade it. Otherwise {ADD_VERSION} whose "
+                    "migrate() converts it. If all servers already run this code, a @command can convert or delete it",
+                    Severity.MISFIT if is_replaced else Severity.PROBLEM,
+                )
+        # A replay rebuilds the data under the new name, but the members could not use each other's snapshots.
+        agreed = manifest.attributes if manifest and not set(initial) <= set(manifest.attributes) else ()
+        for name in agreed:
+            if name not in initial and not hasattr(holder, name):
+                text = f"{owner} replaces the attribute {name!r} with another. To rename it, {ADD_VERSION}"
+                yield Difference(name, text, Severity.MISFIT)
 
 
 class Replicated(FSM):
@@ -132,10 +169,11 @@ class Replicated(FSM):
 
     Snapshots include every attribute. If the class gains an attribute without a new version, restoring an older
     snapshot gives it the value set by ``__init__``. If an attribute is renamed or removed or changes its type,
-    the stored value is restored unchanged, and a warning is logged.
+    the stored value is restored unchanged, and the status reports it. A ``Server`` does not start if a renamed
+    attribute would hide data.
 
-    Upgrade all servers before using a new command or type. A server that finds an unknown one in the log stops
-    with an error.
+    A ``Server`` rejects a call of a new command or type until the members have it. With ``Raft.open``, upgrade all
+    servers first: a server that finds an unknown one in the log stops with an error.
     """
 
     __slots__ = ("_replicated",)
@@ -186,6 +224,12 @@ class Replicated(FSM):
             self._attach()
             holder = holder_of(self)
             packed = holder._attach().pack(holder)
+            if drift := self._replicated.drift:  # A command may have converted the attributes since.
+                state = {
+                    name: value for name, value in holder._attach().current(holder).items() if name in drift
+                }
+                self._replicated.drift = describe_drift(type(holder), holder._attach().initial_types, state)
+                self._replicated.review(self)
             return add_header(packed, class_version(self), self._replicated.clock, has_domain_values(packed))
 
     def restore(self, source: BinaryIO) -> None:
@@ -205,21 +249,11 @@ class Replicated(FSM):
             if holder is not self and bookkeeping.older is None:
                 self._attach().replace(self, {})  # Reads must not find the state that this one replaces.
             set_holder(self, holder)
-            added = attributes.added_since(state)
+            bookkeeping.added = attributes.added_since(state)
             attributes.replace(holder, state)
             bookkeeping.clock, bookkeeping.has_history = clock, True
-            drift = describe_drift(type(holder), attributes.initial_types, state)
-            dropped = [name for name in drift if name not in attributes.initial_types]
-            bookkeeping.renamed = (dropped, added) if dropped and added else None
-        if drift:
-            _log.warning(
-                "the snapshot does not match this version of %s: %s. The stored values were restored unchanged. "
-                "If this server runs an older version, upgrade it. Otherwise keep the old attributes, or add a "
-                "class version whose migrate() converts them. If all servers already run this code, a @command can "
-                "convert or delete them",
-                type(holder).__name__,
-                "; ".join(drift.values()),
-            )
+            bookkeeping.drift = describe_drift(type(holder), attributes.initial_types, state)
+            bookkeeping.review(self)
 
     def digest(self) -> Digest:
         """Serialize all attributes, and return a function that hashes them.
@@ -248,6 +282,7 @@ class Replicated(FSM):
             digest_schema=self._digest_schema,
             encode_result=partial(comparable_call, schema),
             schema=schema,
+            problems=self._replicated.problems,
         )
 
     def _digest_schema(self) -> str:
@@ -262,6 +297,7 @@ class Replicated(FSM):
         # If the state cannot be serialized, apply() reports that to the sender of each command.
         with self._replicated.lock, suppress(ConfigError):
             self._attach()
+            self._replicated.review(self)
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop this server, as an unknown command does."""
@@ -337,20 +373,47 @@ def _check_assignment(owner: Replicated, name: str, kind: type) -> None:
 # Migrations
 
 
-def _migrate(old: Replicated, new: Replicated, defaults: dict[str, Any]) -> None:
-    """Move the state from ``old`` to ``new``. ``defaults`` hide the class attributes that must not be modified."""
+def _migrate(old: Replicated, new: Replicated, is_trial: bool) -> list[Difference]:
+    """Move the state from ``old`` to ``new``, and return what that discards without saying so."""
     attributes = new._attach()
+    defaults = (
+        attributes.copy(None) if is_trial else {}
+    )  # They hide the class attributes that must not be modified.
     new._replicated.older, new._replicated.is_applying = None, True
     try:
         attributes.replace(new, defaults | old._attach().shared_with(old, attributes))
         getattr(new, "migrate")(old)  # noqa: B009  (only a subclass defines it)
         attributes.pack(new)  # Fail now if no snapshot could be taken.
+        discarded = [*_discarded(old, new)]
+        # Only a trial may fail, because a log can contain such a migration.
+        if is_trial and (
+            lost := [text for _, text, severity in discarded if severity is Severity.HIDES_DATA]
+        ):
+            raise ConfigError("; ".join(lost))
     except Exception as error:
         new._replicated.older = old
         raise migration_failure(new, error) from error
     finally:
         new._replicated.is_applying = False
     old._attach().replace(old, {})
+    return discarded
+
+
+def _discarded(old: Replicated, new: Replicated) -> Iterator[Difference]:
+    """Yield the stored attributes that a migration has neither kept nor named."""
+    members = {name: member for base in type(new).__mro__[::-1] for name, member in vars(base).items()}
+    named, used = mentioned_names([members["migrate"]]), mentioned_names(members.values())
+    for name in old._attach().current(old):
+        if name not in named and not hasattr(new, name):
+            # Leaving an attribute out of __init__ is a decision. One that a command creates is lost by oversight.
+            is_in_use = name in used and name not in old._attach().initial_types
+            yield Difference(
+                name,
+                f"the migration to class version {new.__pyraft_schema__.version} discards the attribute {name!r}"
+                f"{', which the class still uses' if is_in_use else ''}. To keep it, define it in __init__ or copy "
+                "it in migrate(). To confirm that it is not needed, delete it from old in migrate()",
+                Severity.HIDES_DATA if is_in_use else Severity.ADVICE,
+            )
 
 
 def _copy(original: Replicated) -> Replicated:

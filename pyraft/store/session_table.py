@@ -134,6 +134,7 @@ class SessionTable:
             high.
         version: The cluster version.
         has_side_store: Whether the cluster has enabled a ``Store`` beside its state machine.
+        manifests: The packed manifests of the state machine (``domain/manifest.py``), or empty bytes.
         open: The sessions. Modify it only through ``add`` and ``remove``.
         changes: The number of additions and removals.
         repeated: The number of deduplicated retries, for metrics.
@@ -144,11 +145,20 @@ class SessionTable:
         self.max_sessions = max_sessions
         self.version = version
         self.has_side_store = False
+        self.manifests = b""
         self.open: dict[int, SessionState] = {}
         self.changes = 0
         self.repeated = 0
         self.ended = dict.fromkeys(END_REASONS, 0)
         self._clients = 0
+
+    def options(self) -> list[Any]:
+        """Return the fields that follow the cluster version in storage. Older releases know only the first."""
+        return [self.has_side_store, self.manifests] if self.manifests else [True] * self.has_side_store
+
+    def set_options(self, has_side_store: bool = False, manifests: bytes = b"", *_: Any) -> None:
+        """Reverse ``options``."""
+        self.has_side_store, self.manifests = has_side_store is True, manifests
 
     def inherit_counters(self, before: SessionTable) -> None:
         """Continue the counters of ``before``, the table that this one replaces."""

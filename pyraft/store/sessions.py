@@ -27,7 +27,8 @@ from ..fsm import (
 from ..log import Log
 from .calls import is_typed
 from .codec import command_error, is_applying, pack_answer, pack_refusal
-from .domain.machine import find_hook
+from .domain.machine import adopt_manifests, check_data_is_visible, find_hook
+from .domain.manifest import checksum
 from .extensions import (
     _NO_SESSION,
     MARK,
@@ -38,6 +39,7 @@ from .extensions import (
     Open,
     SetLimit,
     StoreDo,
+    _SetManifests,
     read_extension,
 )
 from .formats import side_store
@@ -54,6 +56,7 @@ from .versions import (
     INITIAL_VERSION,
     KEY_LIFETIMES,
     LIMIT_NAME,
+    MANIFESTS,
     MAX_VERSION,
     QUEUE_BACKOFF,
     SIDE_STORE,
@@ -228,6 +231,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self.fsm.restore(rest)
         self._replace_table(table)
         self._journal = self._new_journal()  # A restore leaves the metadata empty.
+        check_data_is_visible(self.fsm)
 
     def _restore_side_store(self, source: BinaryIO) -> None:
         if self._side is None:
@@ -240,6 +244,11 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if self._side is not None and not table.has_side_store:
             side_store.clear(self._side)
         self._announce_version()
+        self._set_manifests(table.manifests)
+
+    def _set_manifests(self, packed: bytes) -> None:
+        adopt_manifests(self.fsm, packed)
+        self._table.manifests = packed
 
     def _announce_version(self) -> None:
         if self.store is not None:
@@ -268,6 +277,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         store, version, had_side_store = self.store, self.cluster_version, self._table.has_side_store
         replaced_ttls, cluster_version = self.open, version
         replaced = [] if store is None else store._capture_semaphores()
+        manifests = self._table.manifests  # They describe the members' code, which a restore does not change.
         self.restore(source)
         table = self._table
         # The reports would count the age of the client sessions that are closed below against their last TTL.
@@ -281,7 +291,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if self._check_upgrade is not None and (version > cluster_version or enables_store):
             self._check_upgrade(version, enables_store)
         has_other_version = table.version != version or had_side_store > table.has_side_store
+        has_other_version |= table.manifests != manifests
         table.has_side_store |= had_side_store
+        self._set_manifests(manifests)
         if has_other_version:
             self._switch_version(version)
         clients = {id: session.ttl for id, session in table.open.items() if session.next}
@@ -336,6 +348,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             else None,
             schema=outcomes.schema,
             needs_commit_before=outcomes.needs_commit_before,
+            problems=outcomes.problems,
         )
 
     def _outcome_capabilities(self) -> Capabilities:
@@ -429,6 +442,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
                     return StoreRequiredError("the log")
                 self._table.has_side_store = True
                 return pack_answer(True)
+            case _SetManifests(replaces, packed) if self._table.version >= MANIFESTS:
+                if is_current := replaces == checksum(self._table.manifests):
+                    self._set_manifests(packed)
+                return pack_answer(is_current)
             case StoreDo():
                 if (side := self._enabled_side) is not None:
                     return self._apply_to_side_store(side, log, extension)

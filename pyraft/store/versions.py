@@ -49,6 +49,9 @@ DECIMAL_CONTEXTS = 4
 NESTED_UNDO = 5
 """The version from which ``SqliteFSM`` undoes a ``@command`` that raises inside another command."""
 
+MANIFESTS = 5
+"""The version from which the state records which calls of a ``Replicated`` or ``SqliteFSM`` the members can run."""
+
 MAX_VERSION = 5
 """The highest cluster version that this code supports."""
 

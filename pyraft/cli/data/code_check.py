@@ -20,6 +20,7 @@ from ...fsm import FSM, disk_state
 from ...recovery import STATE_FOLDER, open_log
 from ...runtime import ThreadRuntime
 from ...store import Sessions, dispatch
+from ...store.domain.fit import Severity
 from ...store.extensions import MARK
 from ...store.formats.log_fit import KIND_FILE
 from ...store.formats.session_snapshot import has_table
@@ -63,12 +64,10 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         if runner.applied_index:
             action = "restored the snapshot" if runner.disk is None else "opened a copy of the state on disk"
             report.checked.append(f"{action} at entry {runner.applied_index}")
-        if renamed := dispatch.renamed_attributes(fsm):
-            report.difference = (
-                f"hides stored data: the class no longer defines the attributes {renamed[0]}, and adds {renamed[1]}. "
-                "To rename or remove an attribute, keep the old class and add a class version with migrate()"
-            )
-            return report
+        for difference in dispatch.differences(fsm):
+            if difference.severity >= (Severity.MISFIT if strict else Severity.HIDES_DATA):
+                report.difference = difference.text
+                return report
         _replay(state, runner, report)
         current, latest = dispatch.class_versions(fsm)
         if strict and report.difference is None and current < latest:

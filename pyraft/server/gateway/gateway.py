@@ -35,8 +35,10 @@ from ...store.dispatch import (
     required_version,
     store_of,
 )
+from ...store.domain.machine import is_machine
 from ...store.internals import NO_SESSION
 from ...store.versions import TYPED_CALLS
+from .calls.direct import DirectCalls
 from .counters import RequestCounters
 from .forwarding import ProposalForwarder
 from .futures import chain
@@ -51,6 +53,7 @@ from .proposals import (
     ChangeMembers,
     Convert,
     EndSession,
+    Migrate,
     OpenSession,
     PendingProposal,
     Proposal,
@@ -108,6 +111,7 @@ class Gateway:
         about: Callable[[], dict[str, Any]] = dict,
         runtime: Runtime | None = None,
         directory: str | None = None,
+        hold_migrations: bool = False,
     ) -> None:
         """Create the gateway and start serving RPCs from the gateways of other members.
 
@@ -120,6 +124,7 @@ class Gateway:
             runtime: The source of clocks and threads. Defaults to real ones.
             directory: The directory that holds a backup during its upload. Defaults to the system's temporary
                 directory.
+            hold_migrations: As for ``Server``.
         """
         self.raft = raft
         self._internals = RaftInternals(raft)
@@ -143,6 +148,8 @@ class Gateway:
             SessionHandler(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
         )
         self.versions = None if self._sessions is None else self._sessions.versions
+        if self.versions is not None:
+            self.versions.holds_migrations = hold_migrations
         self.ages = None if self._sessions is None else self._sessions.ages
         self._leader_clients: tuple[tuple[str | None, int], str | None] = (None, 0), None
         self._forwarder = ProposalForwarder(raft, "forward", self._execute_or_forward)
@@ -151,11 +158,14 @@ class Gateway:
         self.overview = Overview(self, self._runtime)
         self._join_handler = JoinHandler(raft, self._runtime)
         RaftInternals(raft).request_commits_while(self.requests.has_watchers)
+        if isinstance(fsm, Sessions) and self.versions is not None and is_machine(fsm.fsm):
+            self._internals.guard_proposals(DirectCalls(fsm, self.versions, self._runtime))
         raft.answer_with(self._handle_rpc)
 
     def close(self) -> None:
         """Stop serving other members, fail the requests that wait to be forwarded, and stop the threads."""
         self.raft.answer_with(None)
+        self._internals.guard_proposals(None)
         self.overview.close()
         self._forwarder.stop()
         self._change_forwarder.stop()
@@ -290,6 +300,16 @@ class Gateway:
         """
         self._check_sessions()
         return self._propose(EndSession(session, float(ttl)), timeout, lambda _: None)
+
+    def migrate(self, timeout: float = 300.0) -> RaftFuture[int]:
+        """Run the migration that is due, even if it is held, and return a future for the state's class version.
+
+        Raises:
+            CommandFailedError: Through the future, with the kind ``ClassVersionTooLow``, if a member is down or
+                lacks the new class, or the trial of the migration fails. Other errors are those of ``apply``.
+        """
+        self._check_sessions()
+        return self._propose(Migrate(), timeout)
 
     def _check_sessions(self) -> None:
         if self._sessions is None:
@@ -541,6 +561,7 @@ class Gateway:
             "late": round(metrics["main_lateness_seconds"], 6),
             "clock_ahead": 0.0,
             **describe_features(self.fsm),
+            "holds_migrations": self.versions is not None and self.versions.holds_migrations,
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "diverged": sorted({id for report in status.divergences for id in report.members}),
             "stalled": status.is_stalled,
@@ -588,7 +609,8 @@ class Gateway:
             or type(proposal.command) is not bytes
             or required_version(self.fsm, proposal.command) < TYPED_CALLS
         ):
-            (self._change_forwarder if type(proposal) is ChangeMembers else self._forwarder).put(pending)
+            is_slow = isinstance(proposal, ChangeMembers | Migrate)
+            (self._change_forwarder if is_slow else self._forwarder).put(pending)
             return
 
         def resume(attempt: Any) -> None:
@@ -636,6 +658,8 @@ class Gateway:
         match unpack(request):
             case [1, "who", "ages", int(min_applied), int(after), *_] if self.ages is not None:
                 return pack(self.ages.export(min_applied, after))
+            case [1, "who", "code", int(version), list(terms), *_] if self.versions is not None:
+                return pack(self.versions.manifests.describe(version, terms))
             case [1, "who", *options]:
                 description = self.overview.describe() if options[:1] == ["closely"] else self.describe()
                 about = self._about()

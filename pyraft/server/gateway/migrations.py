@@ -142,7 +142,7 @@ class Migrations:
             if silent := [id for id in ids if id not in causes]:
                 raise NotAppliedError(f"{', '.join(silent)} did not finish the trial in time")
             data = pack_migration(version, index if self._sessions.cluster_version >= TRIED_MIGRATIONS else 0)
-            return self._raft.apply_log(Log(data=data, extensions=extensions.do()), 0)
+            return RaftInternals(self._raft).apply(data, extensions.do())
 
         trials[self._id].add_done_callback(limit_wait)
         when_all_done([*trials.values()], lambda: tried.try_set_result(None))

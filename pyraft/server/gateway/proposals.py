@@ -99,8 +99,12 @@ class ChangeMembers(NamedTuple):
     address: str
 
 
+class Migrate(NamedTuple):
+    """An operator's request to run the migration that is due."""
+
+
 SessionProposal = OpenSession | SessionBatch | EndSession
-Proposal = ApplyCommand | StoreCommand | SessionProposal | ChangeMembers
+Proposal = ApplyCommand | StoreCommand | SessionProposal | ChangeMembers | Migrate
 
 WireProposal = list[Any]
 """A proposal as it is sent: a tag, the proposal's fields, and a ``traceparent`` if it is traced."""
@@ -114,6 +118,7 @@ _TAGS: dict[type, str] = {
     SessionBatch: "do",
     EndSession: "end",
     ChangeMembers: "members",
+    Migrate: "migrate",
 }
 
 
@@ -152,6 +157,8 @@ def decode_proposal(fields: object) -> Proposal:
             return EndSession(session)
         case ["members", str(verb), str(id), str(address), *_]:
             return ChangeMembers(verb, id, address)
+        case ["migrate", *_]:
+            return Migrate()
     raise ConfigError(UNKNOWN_PROPOSAL)
 
 

@@ -18,12 +18,11 @@ from ...errors import (
 from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
-from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
-from ...store.calls import typed_version
+from ...store import Sessions, extensions, pack_answer, pack_refusal
 from ...store.codec import command_error, pack, unpack_request, was_not_admitted
 from ...store.commands import check as check_store_command
 from ...store.commands import required_version as required_store_version
-from ...store.dispatch import check_command_limits, class_versions, is_store, rejected_form
+from ...store.dispatch import check_command_limits, check_request, is_store, rejected_form
 from ...store.internals import NO_SESSION
 from .futures import when_all_done
 from .key_ages import KeyAges
@@ -37,6 +36,7 @@ from .proposals import (
     AdmissionQueue,
     ApplyCommand,
     EndSession,
+    Migrate,
     OpenSession,
     ProposalOutcome,
     SessionBatch,
@@ -173,7 +173,7 @@ class SessionHandler:
 
     def execute(
         self,
-        proposal: SessionProposal | ApplyCommand | StoreCommand,
+        proposal: SessionProposal | ApplyCommand | StoreCommand | Migrate,
         done: OutcomeCallback,
         trace: TraceCallback,
         is_admitted: bool = False,
@@ -216,6 +216,17 @@ class SessionHandler:
                 self._reject(session, ttl, done)
             case EndSession(session):
                 self._in_turn(partial(self._close, session, done), done)
+            case Migrate():
+                self._in_turn(partial(self._migrate, done), done)
+
+    def _migrate(self, done: OutcomeCallback) -> None:
+        def finish(migrated: Any) -> None:
+            if isinstance(error := migrated.exception(), UnsupportedProtocolError):
+                done(ProposalOutcome(OK, version_too_low(error)))
+            else:  # Repeating the request is safe, whatever has interrupted it.
+                done(to_outcome(migrated) if error is None else ProposalOutcome(NOT_LEADER, str(error)))
+
+        self.versions.migrate().add_done_callback(finish)
 
     def _resume(self, proposal: Any, done: OutcomeCallback, trace: TraceCallback, is_admitted: bool) -> None:
         try:
@@ -241,9 +252,8 @@ class SessionHandler:
             start()
 
     def _apply_one(self, proposal: ApplyCommand, done: OutcomeCallback, trace: TraceCallback) -> None:
-        # An older call may have been validated before the migration. If its method is gone, all members would stop.
-        if (version := class_versions(self._sessions)[0]) > 1 and typed_version(proposal.command) < version:
-            check_command(self._sessions, proposal.command)
+        if not is_store(self._sessions):  # The member that checked it may have other code, or an older state.
+            check_request(self._sessions, proposal.command)
         self._admit([proposal.command], (), partial(self._submit_one, proposal, done, trace), done)
 
     def _admit(
@@ -300,6 +310,9 @@ class SessionHandler:
         if type(proposal) is StoreCommand:
             extension = extensions.do_in_store(ttl=proposal.ttl)
         else:
+            if admission is not None and (refusal := self.versions.refusal(command)):
+                done(ProposalOutcome(OK, refusal))
+                return
             if admission is not None and not (command := self.versions.harmless(command)):
                 raise NotAppliedError(
                     "the class version changed while the command was waiting; send it again"
@@ -527,7 +540,7 @@ class SessionHandler:
                 if number in request.for_store:
                     self._check_side_store_command(command)
                 else:
-                    check_command(self._sessions, command)
+                    check_request(self._sessions, command)
             except (ConfigError, CommandTooLargeError) as error:
                 if self._has_stored_result(session, number, command):
                     continue  # A retry of a command that an older leader admitted: it gets its stored result.

@@ -64,10 +64,10 @@ class Survey(NamedTuple):
     configuration: Configuration
     descriptions: Mapping[str, Description | None]
 
-    def has_quorum(self) -> bool:
-        """Return whether a majority of the voters has a description."""
-        voters = self.configuration.voters
-        return 2 * sum(self.descriptions[voter.id] is not None for voter in voters) > len(voters)
+    def has_quorum(self, without: Container[str] = ()) -> bool:
+        """Return whether a majority of the voters has a description, not counting those in ``without``."""
+        ids = [voter.id for voter in self.configuration.voters]
+        return 2 * sum(self.descriptions[id] is not None and id not in without for id in ids) > len(ids)
 
 
 def find_lacking(
@@ -180,8 +180,15 @@ class Surveyor:
 
         return chain(self.probe({member.id: None for member in configuration.servers}), finish, future)
 
-    def probe(self, addresses: Mapping[str, str | None]) -> RaftFuture[dict[str, Description | None]]:
-        """Return a future for the servers' descriptions, by ID. The address of a member may be None."""
+    def probe(
+        self, addresses: Mapping[str, str | None], question: tuple[bytes, Description] | None = None
+    ) -> RaftFuture[dict[str, Description | None]]:
+        """Return a future for the servers' descriptions, by ID. The address of a member may be None.
+
+        Args:
+            question: Another request than the one for the features, and this server's own answer to it.
+        """
+        request, own = question or (describe_request(), describe_features(self._fsm))
         future: RaftFuture[dict[str, Description | None]] = RaftFuture(self._runtime)
         descriptions: dict[str, Description | None] = dict.fromkeys(addresses)
         now, peers = self._runtime.now(), self._raft.status().peers
@@ -199,9 +206,9 @@ class Surveyor:
         try:
             for id, address in addresses.items():
                 if id == self._id:
-                    descriptions[id] = describe_features(self._fsm)
+                    descriptions[id] = own
                 elif address or not is_still_down(id):
-                    rpc = self._raft.ask(id, describe_request(), PROBE_TIMEOUT, address)
+                    rpc = self._raft.ask(id, request, PROBE_TIMEOUT, address)
                     probes.append(chain(rpc, partial(record, id), RaftFuture(self._runtime)))
         except RaftError as error:  # The server is shut down.
             future.try_set_exception(error)

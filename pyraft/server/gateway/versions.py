@@ -10,6 +10,7 @@ Safety does not depend on this module: a member that is too old stops by itself 
 The checks here protect availability, by not raising the version while such a member exists.
 
 The class version of a state machine is raised in the same way, but only when a call needs it; see ``migrations``.
+The commands and types within a class version are enabled by ``manifests``.
 A ``Store`` beside the state machine is enabled as soon as every member has one.
 """
 
@@ -28,8 +29,11 @@ from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, extensions, pack_refusal
+from ...store.calls import pack_migration
+from ...store.codec import TOO_EARLY
 from ...store.commands import required_version as required_store_version
 from ...store.dispatch import (
+    call_in,
     class_versions,
     expected_version,
     harmless_form,
@@ -46,6 +50,7 @@ from ...store.versions import (
     TRIED_MIGRATIONS,
     raise_version,
 )
+from .calls.manifests import Manifests
 from .futures import chain
 from .migrations import ClassVersionError, Migrations
 from .proposals import STORE_DISABLED
@@ -80,16 +85,22 @@ class ClusterVersions:
     """The version gate: it enables features from the leader, and keeps out servers that lack them.
 
     The public methods never block, and all except ``tick`` are thread-safe.
+
+    Attributes:
+        holds_migrations: Whether this member leaves it to the operator to start a migration.
     """
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
+        self.holds_migrations = False
         self._raft = raft
         self._sessions = sessions
         self._runtime = runtime
         self._surveyor = Surveyor(raft, sessions, runtime)
         self.migrations = Migrations(raft, sessions, runtime)
+        self.manifests = Manifests(raft, sessions, runtime, self._surveyor)
+        self._first_manifest: RaftFuture[Any] | None = None
         self._lock = runtime.lock()
-        self._attempts: dict[Features, RaftFuture[Any]] = {}  # The attempts in progress.
+        self._attempts: dict[tuple[Features, bool], RaftFuture[Any]] = {}  # The attempts in progress.
         self._first_attempts: dict[bool, RaftFuture[Any]] = {}  # By whether the state was unprotected.
         self._held: deque[Callable[[], None]] = deque()  # The commands that wait for ``_obstacle``.
         self._migration_failed_at = self._retry_at = self._polled_at = -inf
@@ -118,6 +129,21 @@ class ClusterVersions:
             is done, pass each command for the state machine through ``harmless``. It succeeds without a migration
             if the calls also work with the current class version.
         """
+        attempt = self._admit_versions(commands, store_commands)
+        if attempt is None:
+            return self.manifests.admit(commands)
+
+        def activate(_: object) -> Any:
+            activated = self.manifests.admit(map(self._form, commands))
+            return (
+                attempt if activated is None else self._then(activated, lambda done: done.result() or attempt)
+            )
+
+        return self._then(attempt, activate)
+
+    def _admit_versions(
+        self, commands: Sequence[bytes], store_commands: Sequence[bytes]
+    ) -> RaftFuture[Any] | None:
         sessions, version, class_version = self._sessions, INITIAL_VERSION, 1
         for command in commands:
             if (needed := required_version(sessions, command)) > INITIAL_VERSION:
@@ -167,9 +193,15 @@ class ClusterVersions:
     def _first_attempt(self) -> RaftFuture[Any] | None:
         """Return this server's first attempt to raise the version of a new cluster or an unprotected state.
 
+        The first attempt to record a manifest follows it.
         Commands wait until it is done, and are appended whatever its outcome. They do not wait for later
         attempts, which would slow every command for as long as a member is old or down.
         """
+        if self._first_manifest is None and self.manifests.is_enabled and self.manifests.current is None:
+            self._first_manifest = self.manifests.update()
+            self._first_manifest.add_done_callback(lambda done: done.exception())
+        if self._first_manifest is not None and not self._first_manifest.done():
+            return self._first_manifest
         if self.current >= MAX_VERSION:
             return None
         is_unprotected = self.current < SAFE_DROPS <= expected_version(self._sessions)
@@ -184,7 +216,7 @@ class ClusterVersions:
     ) -> RaftFuture[Any] | None:
         """Reach a class version after the cluster version. Calls that can do without it try only now and then."""
         raised.result()
-        is_optional = all(map(self.harmless, commands))
+        is_optional = all(map(self._form, commands))
         if is_optional and self._runtime.now() < self._migration_failed_at + _RETRY_SECONDS:
             return None
         migrated = self.require(Features(class_version=version))
@@ -205,7 +237,51 @@ class ClusterVersions:
 
     def harmless(self, command: bytes) -> bytes:
         """Return a form of ``command`` that no member stops at. It is empty if the command must be rejected."""
+        form = self._form(command)
+        return b"" if self.manifests.refusal(form) else form
+
+    def _form(self, command: bytes) -> bytes:
         return harmless_form(self._sessions, command, self.current)
+
+    def refusal(self, command: bytes) -> bytes | None:
+        """Return the encoded result of a command that is rejected because of the manifest, or None."""
+        return self.manifests.refusal(self._form(command))
+
+    def is_new(self, command: bytes) -> bool:
+        """Return whether a call that bypasses ``admit`` needs ``check_direct``."""
+        if self.manifests.current is None:
+            return False
+        return bool(required_class_version(self._sessions, command) or self.manifests.refusal(command))
+
+    def check_direct(self, commands: Sequence[bytes]) -> RaftFuture[list[bytes | None]]:
+        """Activate what the commands use, and return a future for the encoded refusal of each, or None.
+
+        A call of a higher class version migrates the state by itself, without a trial, even if a member is down.
+        """
+        versions = [required_class_version(self._sessions, command) for command in commands]
+        calls = [call for command in commands if (call := call_in(self._sessions, command))]
+
+        def prepare(surveyed: RaftFuture[Survey]) -> RaftFuture[None]:
+            survey, required = surveyed.result(), Features(class_version=max(versions))
+            if advice := find_lacking(required, survey.descriptions, survey.descriptions).advice():
+                raise self._rejection(required, advice)
+            if not self._enabled().covers(required):
+                self._check_not_held(required, survey)
+            return self.manifests.update(required.class_version, calls)
+
+        def finish(prepared: RaftFuture[None]) -> list[bytes | None]:
+            error = prepared.exception()
+            if not isinstance(error, ClassVersionError):
+                prepared.result()
+            too_early = None if error is None else version_too_low(error)
+            pairs = zip(commands, versions, strict=True)
+            return [too_early if version else self.manifests.refusal(command) for command, version in pairs]
+
+        def survey_if_needed(updated: RaftFuture[None]) -> RaftFuture[None] | None:
+            updated.result()
+            return self._then(self._surveyor.survey(), prepare) if any(versions) else None
+
+        return self._then(self._then(self.manifests.update(0, calls), survey_if_needed), finish)
 
     def explain_rejection(self, command: bytes, is_for_store: bool, reason: object) -> bytes | None:
         """Return the result of a session's command that was rejected as unknown, or None if no version gates it.
@@ -214,20 +290,49 @@ class ClusterVersions:
         same way, and it uses up its sequence number. If the leader rejected it without appending it, the client
         would reuse the number, and a delayed copy of the command could still be applied.
         """
+        if not is_for_store and (refusal := self.refusal(command)):
+            return refusal
         version = (
             required_store_version(command) if is_for_store else required_version(self._sessions, command)
         )
-        if version == INITIAL_VERSION:
+        if not reason and not is_for_store and self.manifests.current and call_in(self._sessions, command):
+            reason = ClassVersionError("the members could not run it when it was applied; send it again")
+        elif version == INITIAL_VERSION:
             return None
         return version_too_low(reason or "the cluster version was too low when it was applied; send it again")
 
     # -- enabling features -----------------------------------------------------------------------
 
-    def require(self, required: Features, preferred: int = INITIAL_VERSION) -> RaftFuture[Any]:
+    def migrate(self) -> RaftFuture[int]:
+        """Migrate to the highest class version that a member has, even if migrations are held.
+
+        The future has the resulting class version, or fails like that of ``require``.
+        """
+
+        def start(surveyed: RaftFuture[Survey]) -> RaftFuture[Any]:
+            members = filter(None, surveyed.result().descriptions.values())
+            version = max(supported_features(about).class_version for about in members)
+            needed = (
+                required_version(self._sessions, pack_migration(version)) if version > 1 else INITIAL_VERSION
+            )
+            return self.require(Features(needed, version), is_requested=True)
+
+        migrated = self._then(self._surveyor.survey(), start)
+        return self._then(migrated, lambda done: done.result() or self._enabled().class_version)
+
+    def _check_not_held(self, required: Features, survey: Survey) -> None:
+        others = filter(None, survey.descriptions.values())
+        if self.holds_migrations or any(about.get("holds_migrations") for about in others):
+            raise self._rejection(required, "migrations are held; run `pyraft migrate`")
+
+    def require(
+        self, required: Features, preferred: int = INITIAL_VERSION, is_requested: bool = False
+    ) -> RaftFuture[Any]:
         """Return a future that resolves once this server has applied the entries that enable ``required``.
 
         The leader appends these entries if all members, including non-voters, support them. Concurrent calls share
         one attempt. If the cluster version has to rise and all members support ``preferred``, it rises that far.
+        A migration that any member holds runs only if the operator has asked for it, as ``is_requested`` says.
 
         Raises:
             UnsupportedProtocolError: Through the future, if members lack a feature or do not respond. The message
@@ -241,11 +346,14 @@ class ClusterVersions:
             return future
         with self._lock:
             self._attempts = {key: attempt for key, attempt in self._attempts.items() if not attempt.done()}
-            if self._attempts.setdefault(required, future) is not future:
-                return self._attempts[required]
+            if self._attempts.setdefault((required, is_requested), future) is not future:
+                return self._attempts[required, is_requested]
 
         def start(surveyed: RaftFuture[Survey]) -> RaftFuture[Any] | None:
             survey, version = surveyed.result(), required.cluster_version
+            is_due = self._enabled().class_version < required.class_version
+            if is_due and not is_requested and not find_lacking(required, survey.descriptions).class_version:
+                self._check_not_held(required, survey)
             if self.current < version and not any(find_lacking(Features(preferred), survey.descriptions)):
                 version = max(version, preferred)
             with_trial = required._replace(cluster_version=TRIED_MIGRATIONS)
@@ -280,10 +388,15 @@ class ClusterVersions:
             raise self._rejection(required, lacking.advice())
         if lacking.response:  # They do not matter if this server has merely not applied the entry yet.
             return self._then(self._raft.read_index(PROBE_TIMEOUT), reject_unless_enabled)
-        if entry is None:
-            applied = self.migrations.migrate(required.class_version, survey, may_be_silent)
+        migrate = partial(self.migrations.migrate, required.class_version, survey, may_be_silent)
+        if entry is not None:
+            applied: RaftFuture[Any] = self._raft.apply_log(entry, 0)
+        elif self.manifests.is_enabled:  # The entry that follows the migration must find the new manifest.
+            applied = self._then(
+                self.manifests.update(required.class_version), lambda done: done.result() or migrate()
+            )
         else:
-            applied = self._raft.apply_log(entry, 0)
+            applied = migrate()
         applied.add_done_callback(self._log_success)
         return self._then(applied, proceed)
 
@@ -319,6 +432,7 @@ class ClusterVersions:
     def tick(self, is_leader: bool) -> None:
         """Enable what the state machine needs, and the versions whose rollback period is over."""
         now, sessions, is_new = self._runtime.now(), self._sessions, self._surveyor.is_new_cluster
+        self.manifests.tick(is_leader)
         if now >= self._polled_at + (_RETRY_SECONDS if is_new else _POLL_SECONDS):
             if is_leader and self.current < MAX_VERSION:
                 self._polled_at = now
@@ -465,5 +579,5 @@ def _steps(required: Features) -> list[_Step]:
 
 def version_too_low(reason: object) -> bytes:
     """Encode the result of a command that was rejected because of the cluster version."""
-    kind = "ClassVersionTooLow" if isinstance(reason, ClassVersionError) else "ClusterVersionTooLow"
+    kind = TOO_EARLY if isinstance(reason, ClassVersionError) else "ClusterVersionTooLow"
     return pack_refusal(CommandFailedError(kind, f"the command changed nothing: {reason}"))

@@ -27,6 +27,7 @@ from ...errors import (
 )
 from ...fsm import FSM
 from ...raft import Raft, RaftInternals
+from ...store.codec import UnknownCommandError
 from ..gateway.gateway import Gateway
 from ..gateway.proposals import InvalidCommandError, NotFoundError
 from ..gateway.reads import NO_STORE
@@ -240,6 +241,7 @@ _STATUS: list[tuple[type[Exception], int]] = [
     (ConflictError, 412),
     (StateFullError, 507),
     (SessionEndedError, 410),
+    (UnknownCommandError, 400),
     (CommandFailedError, 409),
     (CommandTooLargeError, 413),
     (UnsupportedProtocolError, 501),

@@ -26,8 +26,9 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...raft import RaftInternals
-from ...store import Entry, check_command, commands, extensions
+from ...store import Entry, commands, extensions
 from ...store.codec import command_error, pack
+from ...store.dispatch import check_request
 from ..gateway.gateway import Gateway
 from ..gateway.health import DOWN, assess, changed_replays, sqlite_warnings
 from ..gateway.proposals import VERSION
@@ -294,7 +295,7 @@ def _truncated(entry: Entry, max_bytes: int) -> dict[str, Any]:
 
 async def _apply(gateway: Gateway, request: Request, name: str) -> Response:
     command = await request.body()
-    check_command(gateway.fsm, command)
+    check_request(gateway.fsm, command)
     result = await await_result(gateway.apply(command, request.timeout), request)
     if not isinstance(result, bytes | str | int | float | None):
         try:

@@ -12,7 +12,7 @@ import logging
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial, wraps
 from itertools import count
 from threading import RLock
@@ -35,11 +35,21 @@ from ..calls import (
     pack_migration,
     pack_typed,
 )
-from ..codec import command_error, is_applying, pack, pack_answer, pack_refusal, unpack
+from ..codec import TOO_EARLY, TOO_LATE, command_error, is_applying, pack, pack_answer, pack_refusal, unpack
 from ..limits import check_limits
 from ..versions import DECIMAL_CONTEXTS, MAX_VERSION
 from .context import CommandContext, current_context
 from .exceptions import for_local_caller
+from .fit import (
+    Difference,
+    Severity,
+    class_terms,
+    find_method,
+    lacking_terms,
+    manifest_differences,
+    unversioned_migration,
+)
+from .manifest import Manifest, Term, is_default, missing_terms, unpack_manifests
 from .schema import Schema, Types
 from .values import TypeTable, UnknownTypeError
 
@@ -76,6 +86,9 @@ class Bookkeeping(ABC):
         has_history: Whether the state results from a command or a snapshot.
         cluster_version: The version that ``Sessions`` has applied. Without that, there is no cluster version.
         has_executed: Whether ``execute`` of a version above 1 has applied an entry, which names no version.
+        manifests: The manifests that ``Sessions`` has applied, by class version.
+        usable: The active terms that this code has, for the class version of the state if that has a manifest.
+        differences: How this code does not fit the state.
     """
 
     def __init__(self) -> None:
@@ -88,6 +101,37 @@ class Bookkeeping(ABC):
         self.has_history = False
         self.cluster_version = MAX_VERSION
         self.has_executed = False
+        self.manifests: dict[int, Manifest] = {}
+        self.usable: dict[int, frozenset[Term]] = {}
+        self.differences: list[Difference] = []
+
+    @abstractmethod
+    def stored_differences(self, holder: Any, manifest: Manifest | None) -> Iterable[Difference]:
+        """Return how the stored attributes or tables differ from those of the class."""
+
+    def attribute_names(self, owner: Any) -> list[str]:
+        """Return the sorted attributes of the initial state, if the state consists of attributes."""
+        return []
+
+    def review(self, owner: Machine) -> None:
+        """Compare the code with the state, and log what is new. Call this on the FSM thread when either changes."""
+        schema = holder_of(owner).__pyraft_schema__
+        manifest, usable = self.manifests.get(schema.version), {}
+        found = [*self.stored_differences(holder_of(owner), manifest)]
+        for each in all_versions(owner):
+            _ = each.__pyraft_schema__.sources
+            found += unversioned_migration(each.__pyraft_schema__)
+        if manifest is not None:
+            found += manifest_differences(schema, manifest)
+            usable[schema.version] = manifest.active.difference(lacking_terms(schema, manifest.active))
+        for difference in found:
+            if difference.text not in (known.text for known in self.differences):
+                _log.warning("%s", difference.text)
+        self.differences, self.usable = found, usable
+
+    def problems(self) -> list[str]:
+        """Return the differences that the status reports. Thread-safe."""
+        return [text for _, text, severity in self.differences if severity >= Severity.PROBLEM]
 
     @abstractmethod
     def attach(self, owner: Any) -> None:
@@ -105,8 +149,11 @@ class Bookkeeping(ABC):
         """Call ``function`` with the holder of a state that does not change during the call. Thread-safe."""
 
     @abstractmethod
-    def migrate(self, owner: Any, steps: list[Any], is_trial: bool) -> None:
-        """Run the migration of each object in ``steps``. The last one becomes the holder, except in a trial."""
+    def migrate(self, owner: Any, steps: list[Any], is_trial: bool) -> list[Difference]:
+        """Run the migration of each object in ``steps``, and return what it discards without saying so.
+
+        The last object becomes the holder, except in a trial.
+        """
 
     def atomically(self, command: Callable[[], Any]) -> Any:
         """Run a command from the log. If it raises, undo its changes where the storage can."""
@@ -247,6 +294,11 @@ def holder_of(owner: Machine) -> Any:
     return owner if older is None else older
 
 
+def all_versions(owner: Any) -> list[Any]:
+    """Return ``owner`` and the objects of its earlier class versions, newest first."""
+    return [] if owner is None else [owner, *all_versions(owner._replicated.previous)]
+
+
 def set_holder(owner: Machine, holder: Machine) -> None:
     """Record that ``holder`` has the state."""
     owner._replicated.older = None if holder is owner else holder
@@ -308,16 +360,22 @@ def _check_not_skipped(owner: Machine, call: Call) -> None:
         )
 
 
-def _migrate(owner: Machine, version: int, is_trial: bool = False) -> None:
+def _migrate(owner: Machine, version: int, is_trial: bool = False) -> list[Difference]:
     steps = [object_for(owner, step, "the log") for step in range(class_version(owner) + 1, version + 1)]
-    if steps:
-        owner._replicated.migrate(owner, steps, is_trial)
-        if not is_trial:
-            _log.info("migrated the state from class version %d to %d", version - len(steps), version)
+    discarded = owner._replicated.migrate(owner, steps, is_trial) if steps else []
+    if steps and not is_trial:
+        _log.info("migrated the state from class version %d to %d", version - len(steps), version)
+        for difference in discarded:
+            _log.warning("%s", difference.text)
+        owner._replicated.review(owner)
+    return discarded
 
 
-def try_migration(owner: Machine, version: int, log: Log) -> None:
+def try_migration(owner: Machine, version: int, log: Log) -> list[Difference]:
     """Run the migrations up to ``version`` as the entry ``log`` would, and change nothing. FSM thread only.
+
+    Returns:
+        What they discard without saying so.
 
     Raises:
         UpdateNeededError: A migration failed. Its exception is the cause.
@@ -326,7 +384,7 @@ def try_migration(owner: Machine, version: int, log: Log) -> None:
     with bookkeeping.lock:
         clock = bookkeeping.clock
         try:
-            bookkeeping.in_context(log, partial(_migrate, owner, version, True))
+            return list(bookkeeping.in_context(log, partial(_migrate, owner, version, True)))
         finally:
             bookkeeping.clock = clock
 
@@ -352,22 +410,22 @@ def _check_caller(holder: Machine, version: int) -> None:
 def _outdated_call(schema: Schema, version: int) -> CommandFailedError:
     # Never change this text, because sessions store it.
     return CommandFailedError(
-        "ClassVersionTooOld",
+        TOO_LATE,
         f"the caller uses class version {version}, but the state has version {schema.version}. Nothing was "
         "changed. Upgrade the caller",
     )
 
 
-def _cannot_run(holder: Machine, call: Call, reason: str) -> Exception:
-    """Return the error for a call in the log that ``holder`` lacks a command, parameter or type for.
+def _cannot_run(owner: Machine, call: Call, reason: str) -> Exception:
+    """Return the error for a call in the log that this code lacks a command, parameter or type for.
 
-    A call of an older class version may have been checked before the migration that precedes it in the log, so
-    every member rejects it. Any other call shows that this member's code differs from the leader's.
+    The other members may have run it, so this one stops. Without a manifest, a call of an older class version is
+    the exception: it may have been checked before the migration that precedes it, so every member rejects it.
     """
-    schema = holder.__pyraft_schema__
-    return (
-        _outdated_call(schema, call.version) if call.version < schema.version else UpdateNeededError(reason)
-    )
+    schema = holder_of(owner).__pyraft_schema__
+    if call.version < schema.version and schema.version not in owner._replicated.manifests:
+        return _outdated_call(schema, call.version)
+    return UpdateNeededError(reason)
 
 
 def find_hook(fsm: Any, name: str) -> Any:
@@ -375,6 +433,73 @@ def find_hook(fsm: Any, name: str) -> Any:
     if is_machine(fsm) and class_version(fsm) < fsm.__pyraft_schema__.version:
         fsm = holder_of(fsm)
     return getattr(fsm, name, None)
+
+
+# The manifest
+
+
+def adopt_manifests(fsm: Any, packed: bytes) -> None:
+    """Give a state machine the manifests that are now part of its state."""
+    if is_machine(fsm):
+        class_version(fsm)
+        fsm._replicated.manifests = unpack_manifests(packed)
+        fsm._replicated.review(fsm)
+
+
+def manifest_of(owner: Machine) -> Manifest | None:
+    """Return the manifest of the state's class version, if it has one. Thread-safe."""
+    return owner._replicated.manifests.get(class_version(owner))
+
+
+def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, Any]:
+    """Describe the class of a version for the other members, with those of ``terms`` that it lacks. Thread-safe."""
+    owner._replicated.attach(owner)
+    for each in all_versions(owner):
+        if (schema := each.__pyraft_schema__).version == version:
+            return {
+                "terms": sorted(class_terms(schema), key=pack),
+                "lacks": lacking_terms(schema, terms),
+                "attributes": each._replicated.attribute_names(each),
+                "sources": dict(sorted(schema.sources.items())),
+            }
+    return {"lacks": terms}
+
+
+def check_data_is_visible(fsm: Any) -> None:
+    """Raise UpdateNeededError if the code would serve the state that it has loaded without some of its data."""
+    for difference in fsm._replicated.differences if is_machine(fsm) else ():
+        if difference.severity is Severity.HIDES_DATA:
+            raise UpdateNeededError(difference.text)
+
+
+def unusable_terms(owner: Machine, call: Call) -> Iterator[Term]:
+    """Yield what ``call`` uses that is not active or that this code lacks. Thread-safe.
+
+    Nothing is yielded without a manifest, or if the class version alone decides about the call.
+    """
+    schema = holder_of(owner).__pyraft_schema__
+    usable = owner._replicated.usable.get(schema.version)
+    is_migration = call.name == MIGRATE and call.is_typed
+    if usable is not None and not is_migration and schema.compatible_with <= call.version <= schema.version:
+        yield from missing_terms(call, usable)
+
+
+def _check_manifest(manifest: Manifest, version: int, call: Call, log: Log) -> None:
+    """Reject a call that uses something outside the manifest, as every member does at this entry."""
+    for term in missing_terms(call, manifest.active):
+        refusal = manifest.refusal(call, version, term)
+        # Without a gateway, nothing would ever activate a new command for ``Raft.apply``.
+        if _is_remote(log) or refusal.kind != TOO_EARLY:
+            raise refusal
+
+
+def _without_defaults(call: Call, spec: MethodSpec | None, manifest: Manifest | None) -> Call:
+    """Drop the last arguments if this code has no parameters for them, and they are the defaults of newer code."""
+    if spec is None or manifest is None or len(call.arguments) <= (count := len(spec.parameters)):
+        return call
+    if all(is_default(call, position, manifest.active) for position in range(count, len(call.arguments))):
+        return call._replace(arguments=call.arguments[:count])
+    return call
 
 
 # Running calls
@@ -430,14 +555,17 @@ def _is_remote(log: Log) -> bool:
 
 
 def _run_command(owner: Machine, holder: Machine, call: Call, log: Log) -> Any:
-    bookkeeping = holder._replicated
+    bookkeeping, version = holder._replicated, holder.__pyraft_schema__.version
+    spec = find_method(type(holder), call.name, "command")
+    if (manifest := owner._replicated.manifests.get(version)) is not None:
+        _check_manifest(manifest, version, call, log)
+        call = _without_defaults(call, spec, manifest)
     try:
         arguments = _arguments(holder, call)
     except UnknownTypeError as error:
-        raise _cannot_run(holder, call, f"cannot apply {call.name[:200]!r}: {error}. {TYPE_ADVICE}") from None
+        raise _cannot_run(owner, call, f"cannot apply {call.name[:200]!r}: {error}. {TYPE_ADVICE}") from None
     except ValueError:
         raise command_error("BadCommand") from None
-    spec = _find_method(holder, call.name, "command")
     bookkeeping.is_applying, bookkeeping.is_plain_call = True, not call.is_typed
     try:
         if spec is None:
@@ -445,7 +573,7 @@ def _run_command(owner: Machine, holder: Machine, call: Call, log: Log) -> Any:
         return owner._replicated.atomically(partial(spec.run, holder, arguments))
     except UnknownCallError as unknown:
         raise _cannot_run(
-            holder,
+            owner,
             call,
             f"{type(holder).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
             "log contains it. Upgrade the application on this server, or restore the method if a "
@@ -502,7 +630,7 @@ def _check_query(holder: Machine, call: Call) -> Machine:
     current = holder.__pyraft_schema__.version
     _check_caller(holder, call.version)
     if call.version > current:
-        spec = _find_method(holder, call.name, "query")
+        spec = find_method(type(holder), call.name, "query")
         if call.compatible_with > current or spec is None or not spec.accepts(len(call.arguments)):
             text = f"the caller uses class version {call.version}, but the state still has version {current}"
             raise CommandFailedError(MIGRATION_PENDING, text)
@@ -510,7 +638,7 @@ def _check_query(holder: Machine, call: Call) -> Machine:
 
 
 def _answer_query(owner: Any, call: Call) -> bytes:
-    spec = _find_method(owner, call.name, "query")
+    spec = find_method(type(owner), call.name, "query")
     if spec is None:
         return pack_refusal(command_error("UnknownQuery"))
     types = (
@@ -557,21 +685,19 @@ def check_call(owner: Machine, data: bytes) -> None:
     # Every member rejects an outdated call when it applies it, with an error that the caller can recognize.
     if is_migration or call.version < holder.__pyraft_schema__.compatible_with:
         return
-    spec = _find_method(holder, call.name, "command")
-    if spec is None or not spec.accepts(given):
+    spec = find_method(type(holder), call.name, "command")
+    call = _without_defaults(call, spec, owner._replicated.manifests.get(holder.__pyraft_schema__.version))
+    if spec is None or not spec.accepts(len(call.arguments)):
+        advice = (
+            "Upgrade the caller" if call.version < current else "Upgrade the servers before their clients"
+        )
         raise ConfigError(
-            f"{type(holder).__name__} has no command {name!r} that takes {given} arguments. "
-            "Upgrade the servers before their clients"
+            f"{type(holder).__name__} has no command {name!r} that takes {given} arguments. {advice}"
         )
     try:
         _arguments(holder, call)
     except (UnknownTypeError, ValueError) as error:
         raise _undecodable(call, error) from error
-
-
-def _find_method(owner: object, name: str, kind: str) -> MethodSpec | None:
-    spec = getattr(getattr(type(owner), name, None), MARK, None)
-    return spec if isinstance(spec, MethodSpec) and spec.kind == kind else None
 
 
 def _copy_result(result: Any) -> Any:

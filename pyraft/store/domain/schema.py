@@ -31,6 +31,7 @@ from ...runtime.introspection import (
     signature,
 )
 from .context import command_context
+from .sources import source_digests
 from .values import (
     TypeCodec,
     TypeTable,
@@ -62,6 +63,7 @@ class Schema:
         previous: A factory for the class of the preceding version, or None.
         compatible_with: The lowest class version whose callers this version accepts.
         is_declared: Whether the class statement of the class or of a base has any of pyraft's arguments.
+        states_version: Whether its own class statement has a version.
     """
 
     def __init__(self, cls: type, base: Schema | None = None, scope: Mapping[str, Any] | None = None) -> None:
@@ -71,6 +73,7 @@ class Schema:
         self.previous: Callable[[], Any] | None = base.previous if base else None
         self.compatible_with: int = base.compatible_with if base else 1
         self.is_declared: bool = base.is_declared if base else False
+        self.states_version = False
         self.methods: list[Callable[..., Any]] = []
         self.commands: list[Callable[..., Any]] = []
         self._registered: list[tuple[str | None, type | TypeCodec[Any]]] = [*base._registered] if base else []
@@ -108,13 +111,17 @@ class Schema:
                 "applies the log up to the migration. Pass previous=None if no log or snapshot is that old"
             )
         previous = None if previous is ... else previous
-        if previous is not None and not (callable(previous) and callable(getattr(self.cls, "migrate", None))):
-            raise ConfigError(f"previous must be a class, and {name} must define migrate(self, old)")
+        if previous is not None and not callable(previous):
+            raise ConfigError(f"previous must be a class, got {previous!r:.80}")
+        if previous is not None and not callable(getattr(self.cls, "migrate", None)):
+            raise ConfigError(
+                f"{name} must define migrate(self, old). It may be empty if only a rule changes"
+            )
         compatible_with = version if compatible_with is None else compatible_with
         if type(compatible_with) is not int or not 1 <= compatible_with <= version:
             raise ConfigError(f"compatible_with must be between 1 and {version}, got {compatible_with!r:.80}")
         self.version, self.previous, self.compatible_with = version, previous, compatible_with
-        self.is_declared = True
+        self.is_declared = self.states_version = True
         if previous is not None and "migrate" not in vars(self.cls):
             self._check_inherited_migration()
 
@@ -145,6 +152,11 @@ class Schema:
     def types(self) -> TypeTable:
         """All types that the class can encode or raise."""
         return self._find_types(ignored=())
+
+    @cached_property
+    def sources(self) -> dict[str, bytes]:
+        """The ``source_digests``. Read them at startup, before files are replaced or commands modify a value."""
+        return source_digests(self.cls, [method.__name__ for method in self.commands], self.types)
 
     @cached_property
     def _layout_types(self) -> TypeTable:

@@ -10,6 +10,7 @@ key                                     value
 
 Numbers in keys are 8 bytes, big-endian, and lists are msgpack. The settings are absent while they have their
 defaults, and have a third field, True, once a ``Store`` is enabled beside the state machine (``side_store.py``).
+A fourth field has the manifests, if there are any.
 Each result has its own key, so the cost of a commit does not depend on how many results are stored.
 """
 
@@ -53,7 +54,7 @@ class StoredSessionTable(SessionTable):
             if version > MAX_VERSION:
                 raise NewerFormatError("the state on disk", version)
             table = cls(int(max_sessions), version)
-            table.has_side_store = rest[:1] == [True]
+            table.set_options(*rest)
             for key in sorted(key for key in metadata if key.startswith(_SESSION)):
                 id = int.from_bytes(key[len(_SESSION) :])
                 ttl, next, count = unpack(metadata[key])
@@ -81,7 +82,7 @@ class StoredSessionTable(SessionTable):
         return super().admit(do)
 
     def _settings(self) -> tuple[int, ...]:
-        return self.max_sessions, self.version, *([True] if self.has_side_store else [])
+        return self.max_sessions, self.version, *self.options()
 
     def _touch(self, id: int) -> None:
         if id not in self._touched:

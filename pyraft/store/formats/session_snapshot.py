@@ -10,7 +10,7 @@ snapshot to the inner state machine, which may accept anything. A ``Store`` does
 in its error, so its snapshots additionally start with the line ``upgrade-pyraft``.
 
 The fourth field is True if a ``Store`` is enabled beside the inner state machine. Its state then comes between
-the sessions and the inner snapshot (``side_store.py``).
+the sessions and the inner snapshot (``side_store.py``). The fifth has the manifests, if there are any.
 """
 
 from __future__ import annotations
@@ -47,8 +47,7 @@ def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: 
     header = [table.max_sessions, len(sessions)]
     if table.version > INITIAL_VERSION:
         header.append(table.version)
-    if table.has_side_store:
-        header.append(True)
+    header += table.options()
     notice = _UPGRADE_NOTICE if is_store and table.version > INITIAL_VERSION else b""
     return SessionsSnapshot(notice + MAGIC, header, sessions, table.is_pristine(), captured)
 
@@ -223,7 +222,7 @@ def _read_table(
         if version > MAX_VERSION:
             raise NewerFormatError("the snapshot", version)
         table = table_type(max_sessions, version)
-        table.has_side_store = rest[1:2] == [True]
+        table.set_options(*rest[1:])
         for _ in range(count):
             id, ttl, next, results = _read_value(source)
             table.add(id, SessionState(ttl, next, results))

@@ -23,8 +23,10 @@ from ...log import Log
 from ..calls import is_typed, typed_version
 from ..codec import DIRECT_CALL
 from ..domain.context import command_context
+from ..domain.fit import Difference
 from ..domain.machine import (
     Bookkeeping,
+    all_versions,
     apply_call,
     class_version,
     create_previous,
@@ -34,7 +36,9 @@ from ..domain.machine import (
     object_for,
     set_holder,
 )
+from ..domain.manifest import Manifest
 from ..formats.outcomes import comparable_call
+from .schema_edits import SchemaEdits
 from .writer import METADATA, Writer
 
 _KEY = "version"
@@ -48,11 +52,13 @@ class SqliteBookkeeping(Bookkeeping):
 
     Attributes:
         is_served: Whether a server uses the object, which then rejects direct calls of commands.
+        edits: How ``schema`` differs from the script that created the database, or None if it does not.
     """
 
     def __init__(self, root: type[Any], writer: Callable[[], Writer]) -> None:
         super().__init__()
         self.is_served = False
+        self.edits: SchemaEdits | None = None
         self._root = root
         self._writer = writer
         self._stored = _NO_ROW
@@ -80,6 +86,13 @@ class SqliteBookkeeping(Bookkeeping):
                 )
             previous._replicated.is_served = True  # Only the log may run its commands.
             self.previous, self.older = previous, holder_of(previous)
+
+    def stored_differences(self, holder: Any, manifest: Manifest | None) -> list[Difference]:
+        # After a further migration, the tables need not be those of a script that restates earlier migrations.
+        if self.edits is None or (self.edits.is_restated and holder._replicated.previous is not None):
+            return []
+        with self._writer().trusted() as cursor:
+            return [*self.edits.differences(type(holder).__name__, cursor)]
 
     def create(self, owner: Any) -> None:
         """Record the class version of a new database."""
@@ -149,7 +162,7 @@ class SqliteBookkeeping(Bookkeeping):
                 raise ReadTimeoutError(f"this member failed to read its state: {error!r}") from error
             return function(object_for(owner, _ROW.unpack_from(row)[0], "the database"))
 
-    def migrate(self, owner: Any, steps: list[Any], is_trial: bool) -> None:
+    def migrate(self, owner: Any, steps: list[Any], is_trial: bool) -> list[Difference]:
         context, writer, new = command_context(), self._writer(), steps[0]
 
         def run_steps() -> None:
@@ -170,6 +183,7 @@ class SqliteBookkeeping(Bookkeeping):
         if not is_trial:
             self.load(owner, writer)
             context._clock = self.clock
+        return []  # Only its own statements remove anything.
 
 
 def _check_first_schema(cls: Any) -> None:
@@ -182,11 +196,6 @@ def _check_first_schema(cls: Any) -> None:
             f"{cls.__name__} has previous=None but inherits the schema of version {inherited}, so a new database "
             f"would lack the migrations. Set its schema to the tables of version {own.version}"
         )
-
-
-def all_versions(owner: Any) -> list[Any]:
-    """Return ``owner`` and the objects of its earlier class versions, newest first."""
-    return [] if owner is None else [owner, *all_versions(owner._replicated.previous)]
 
 
 def with_calls(owner: Any, declared: Capabilities) -> Capabilities:

@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import sqlite3
@@ -33,21 +32,20 @@ from ...log import Log
 from ...runtime.fs import make_directory, sync_directory, write_durably
 from ..calls import QUERY_ABANDONED, is_typed
 from ..codec import command_error
-from ..domain.machine import UpdateNeededError, declare, holder_of
+from ..domain.machine import UpdateNeededError, all_versions, declare, holder_of
 from ..domain.schema import Schema, Types
 from ..versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS, SQLITE_CALLS
-from .bookkeeping import SqliteBookkeeping, all_versions, with_calls
+from .bookkeeping import SqliteBookkeeping, with_calls
 from .database import CHUNK_BYTES, Database, View, find_corruption
 from .digest import FORMAT, hash_contents
 from .files import ensure_temporary_directory
 from .reader import Reader, configure_reader
+from .schema_edits import SchemaEdits
 from .statements import has_deferred_key
 from .writer import METADATA, Writer, is_machine_error
 
 if TYPE_CHECKING:
     from ...snapshots.base import SnapshotSink
-
-_log = logging.getLogger(__name__)
 
 _CURRENT = "CURRENT"
 """The file that names the database in use. Replacing it installs a restored database atomically.
@@ -169,8 +167,10 @@ class SqliteFSM(OnDiskFSM):
             writer = files.current.writer
             with writer.trusted() as cursor:
                 rows = cursor.execute(f"SELECT typeof(key) = 'blob', key, value FROM {METADATA}").fetchall()
-            self.__check_schema([value for _, key, value in rows if key == _SCHEMA_KEY])
+            if all(key != _SCHEMA_KEY for _, key, _ in rows):
+                self.__create_tables()
             self._replicated.load(self, writer)
+            self.__compare_schema()
         except BaseException:
             SqliteFSM.close(self)
             raise
@@ -194,6 +194,8 @@ class SqliteFSM(OnDiskFSM):
         files.latest.writer.finish(metadata)
         files.install_staged()
         files.current.limit_wal()
+        if self._replicated.edits is not None and self._replicated.problems():
+            self._replicated.review(self)  # A command may have altered the tables to match.
 
     def sync(self) -> None:
         """Make all earlier commits durable."""
@@ -223,6 +225,7 @@ class SqliteFSM(OnDiskFSM):
         files = self.__opened()
         files.stage(source, self.__first_schema(), partial(self._replicated.load, self))
         self.__use(files)
+        self.__compare_schema()
 
     def digest(self) -> Digest:
         """Return a function that hashes the schema and the rows as they are now, while commands continue."""
@@ -257,7 +260,7 @@ class SqliteFSM(OnDiskFSM):
                 f"{type(declared.fsm).__name__} wraps {type(self).__name__}, so the server could not check its calls "
                 "or migrations. Use a subclass instead of the wrapper"
             )
-        declared = replace(declared, digest_schema=lambda: FORMAT)
+        declared = replace(declared, digest_schema=lambda: FORMAT, problems=self._replicated.problems)
         return with_calls(self, declared) if self.__pyraft_schema__.is_declared else declared
 
     def _pyraft_query(self) -> AbstractContextManager[None]:
@@ -287,33 +290,34 @@ class SqliteFSM(OnDiskFSM):
             raise _not_open(self)
         return files
 
-    def __check_schema(self, stored: list[bytes]) -> None:
-        """Create the tables of a new database, or warn if it was created from another schema."""
+    def __create_tables(self) -> None:
         writer, schema = self.__opened().current.writer, self.__first_schema()
-        if not stored:
-            if writer.run("SELECT 1 FROM sqlite_master WHERE name != ?", (METADATA,)):
-                raise CorruptStoreError(
-                    f"{self.__opened().current.path} has tables but no pyraft metadata, so the other members "
-                    "may not have its rows. Move the directory away. To import an existing database, start "
-                    "the cluster without it and pass the file to pyraft restore or Raft.restore"
-                )
-            try:
-                writer.executescript(schema)
-            except sqlite3.Error as error:
-                if is_machine_error(error):
-                    raise
-                raise ConfigError(f"{type(self).__name__}.schema is invalid: {error}") from error
-            self._replicated.create(self)
-            writer.finish({_SCHEMA_KEY: schema.encode()})
-        elif (
-            stored[0].split() != schema.encode().split()
-            and all_versions(self)[-1].__pyraft_schema__.version == 1
-        ):
-            _log.warning(
-                "%s.schema has changed since the database was created, and is not run again. A member that "
-                "starts from an empty directory may diverge. Revert it, and change the tables with a command",
-                type(self).__name__,
+        if writer.run("SELECT 1 FROM sqlite_master WHERE name != ?", (METADATA,)):
+            raise CorruptStoreError(
+                f"{self.__opened().current.path} has tables but no pyraft metadata, so the other members "
+                "may not have its rows. Move the directory away. To import an existing database, start "
+                "the cluster without it and pass the file to pyraft restore or Raft.restore"
             )
+        try:
+            writer.executescript(schema)
+        except sqlite3.Error as error:
+            if is_machine_error(error):
+                raise
+            raise ConfigError(f"{type(self).__name__}.schema is invalid: {error}") from error
+        self._replicated.create(self)
+        writer.finish({_SCHEMA_KEY: schema.encode()})
+
+    def __compare_schema(self) -> None:
+        [(stored,)] = self.__opened().latest.writer.run(
+            f"SELECT value FROM {METADATA} WHERE key = '{_SCHEMA_KEY}'"
+        )
+        script, schema = stored.decode(errors="replace"), self.__first_schema()
+        is_restated = all_versions(self)[-1].__pyraft_schema__.version > 1
+        is_edited = script.split() != schema.split() and (schema or not is_restated)
+        self._replicated.edits = (
+            SchemaEdits(script, schema, self.configure, is_restated) if is_edited else None
+        )
+        self._replicated.review(self)
 
 
 SqliteFSM.__pyraft_schema__ = Schema(SqliteFSM)

@@ -270,7 +270,9 @@ def test_commands_and_queries_of_a_replicated_class(tmp_path):
         assert values(do(server, session, 1, 1, deposit, deposit)) == [5, 10]
         assert values(do(server, session, 2, 2, deposit)) == [10]
         assert read(server, ["query", encode_call(Accounts.total)]) == [10]
-        assert do(server, session, 3, 3, pack([1, "steal", []])).json["number"] == 3
+        assert do(server, session, 3, 3, b"not a call").json["number"] == 3
+        assert b"ClassVersionTooLow" in do(server, session, 3, 3, pack([1, "steal", []])).body
+        assert send_http(server, "POST", "/v1/apply", pack([1, "steal", []])).status == 400
         assert send_http(server, "GET", f"/v1/sessions/{session}/news").status == 501
 
 

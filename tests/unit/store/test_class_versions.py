@@ -10,7 +10,8 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command, command_context
 from pyraft.fsm import capture_digest
 from pyraft.store import Sessions, check_command, encode_call, encode_migration, extensions
-from pyraft.store.dispatch import renamed_attributes
+from pyraft.store.dispatch import differences
+from pyraft.store.domain.fit import Severity
 from pyraft.testing import check_fsm
 from tests.support.shop import TEA, CompatibleShopV2, Shop, ShopV2
 
@@ -413,9 +414,9 @@ def test_renamed_attribute_is_restored_with_a_warning_and_a_deleted_one_is_not_n
 
     new = replay(New(), [], replay(Old(), [Log(1, data=encode_call(Old.publish))]).snapshot())
 
-    assert (new.items, renamed_attributes(new)) == ([1], (["items"], ["rows"]))
-    assert "class version whose migrate()" in caplog.text
-    assert renamed_attributes(replay(new, [], new.snapshot())) is None
+    assert (new.items, [each.severity for each in differences(new)]) == ([1], [Severity.HIDES_DATA])
+    assert "adds ['rows']" in caplog.text
+    assert [each.severity for each in differences(replay(new, [], new.snapshot()))] == [Severity.PROBLEM]
 
 
 @pytest.mark.parametrize("place", [None, command(lambda self, item, required: None)])

@@ -75,7 +75,7 @@ def test_changed_attribute_is_reported_and_restored_unchanged(version, text, cap
     upgraded.restore(io.BytesIO(Original().snapshot()))
 
     (warning,) = caplog.messages
-    assert text in warning and version.__name__ in warning and "@command" in warning
+    assert text in warning and version.__name__ in warning and "add a class version" in warning
     assert upgraded.balance == {"ann": 100}
 
 

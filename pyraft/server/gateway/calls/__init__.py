@@ -1,0 +1,1 @@
+"""The admission of ``@command`` calls by the code that the members run."""

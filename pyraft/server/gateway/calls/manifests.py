@@ -1,0 +1,227 @@
+"""Keep the replicated manifest in step with the code that the members run.
+
+A term becomes active when a call first uses it, no member that responds lacks it, and a quorum of voters has it.
+It is retired once members lack it and no quorum has it. Any member may propose such a change. The entry names
+the manifest that it replaces, so a proposal that has become stale changes nothing.
+
+Safety does not depend on this module: a member that lacks an active term stops at a call that uses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import islice
+from math import inf
+from typing import Any
+
+from ....errors import CommandFailedError, NotAppliedError
+from ....futures import RaftFuture
+from ....raft import Raft, RaftInternals
+from ....runtime import Runtime
+from ....store import Sessions
+from ....store.calls import MIGRATE, Call
+from ....store.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
+from ....store.dispatch import call_in, class_versions
+from ....store.domain.machine import describe_code, is_machine, manifest_of, unusable_terms
+from ....store.domain.manifest import Manifest, Term, checksum, pack_manifests, unpack_manifests, used_terms
+from ....store.internals import SessionsInternals, set_manifests
+from ....store.versions import MANIFESTS
+from ..futures import chain
+from ..proposals import describe_request
+from ..survey import Description, Survey, Surveyor
+
+_TIMEOUT = 5.0  # Seconds for catching up, and for the entry.
+_REVIEW_SECONDS = 5.0
+_MAX_NEW_TERMS = 1000  # for one call
+_MAX_BYTES = 1 << 20
+
+
+class Manifests:
+    """One member's part in maintaining the manifest. The methods never block, and all but ``tick`` are thread-safe."""
+
+    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, surveyor: Surveyor) -> None:
+        self._raft = raft
+        self._internals = RaftInternals(raft)
+        self._sessions = sessions
+        self._owner: Any = sessions.fsm
+        self._is_machine = is_machine(sessions.fsm)
+        self._runtime = runtime
+        self._surveyor = surveyor
+        self._lock = runtime.lock()
+        self._last: RaftFuture[None] = RaftFuture(runtime)
+        self._last.try_set_result(None)
+        self._waiting: dict[int, tuple[list[Call], RaftFuture[None]]] = {}  # By class version.
+        self._lacking: dict[Term, tuple[list[str], bool]] = {}  # Who lacked it lately, and whether all did.
+        self._review_at = -inf
+
+    def _then(self, first: RaftFuture[Any], step: Any) -> RaftFuture[Any]:
+        return chain(first, step, RaftFuture(self._runtime))
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the state machine and the cluster version allow a manifest."""
+        return self._is_machine and self._sessions.cluster_version >= MANIFESTS
+
+    @property
+    def current(self) -> Manifest | None:
+        """The manifest of the state's class version, as this member has applied it."""
+        return manifest_of(self._owner) if self.is_enabled else None
+
+    def admit(self, commands: Iterable[bytes]) -> RaftFuture[None] | None:
+        """Try to activate what the commands use. Return None if they use nothing new."""
+        if not self.is_enabled:
+            return None
+        calls = filter(None, (call_in(self._owner, command) for command in commands))
+        new = [call for call in calls if any(unusable_terms(self._owner, call))]
+        return self.update(0, new) if new else None
+
+    def refusal(self, command: bytes) -> bytes | None:
+        """Return the encoded result of a command that the manifest or this member's code rules out, or None."""
+        call, manifest = call_in(self._owner, command), self.current
+        term = None if call is None else next(unusable_terms(self._owner, call), None)
+        if call is None or manifest is None or term is None:
+            return None
+        error = manifest.refusal(call, class_versions(self._owner)[0], term)
+        ids, is_unknown = self._lacking.get(term, ([], False))
+        if error.kind != TOO_EARLY or not ids:
+            return pack_refusal(error)
+        text = f"{error.text}: upgrade the application on {', '.join(ids)}"
+        return pack_refusal((UnknownCommandError if is_unknown else CommandFailedError)(error.kind, text))
+
+    def describe(self, version: int, terms: Iterable[Sequence[Any]]) -> dict[str, Any]:
+        """Describe this member's code for a class version, and name those of ``terms`` that it lacks."""
+        return describe_code(self._owner, version, [*map(tuple, terms)]) if self._is_machine else {}
+
+    def tick(self, is_leader: bool) -> None:
+        """Record the first manifest, and update one that this member's code differs from."""
+        now, manifest = self._runtime.now(), self.current
+        is_possible = self.is_enabled and self._raft.leader_id and (is_leader or manifest is not None)
+        if not is_possible or now < self._review_at or not self._last.done():
+            return
+        self._review_at = now + _REVIEW_SECONDS
+        if manifest is None or self._is_outdated(manifest):
+            self.update().add_done_callback(lambda done: done.exception())
+
+    def _is_outdated(self, manifest: Manifest) -> bool:
+        own = self.describe(class_versions(self._owner)[0], manifest.active | manifest.retired)
+        return (
+            set(own["lacks"]) != manifest.retired
+            or tuple(own["attributes"]) != manifest.attributes
+            or not own["sources"].items() <= manifest.sources.items()
+        )
+
+    def update(self, version: int = 0, calls: Sequence[Call] = ()) -> RaftFuture[None]:
+        """Update the manifest of the state, or prepare that of a higher ``version``, with what ``calls`` use.
+
+        Updates run one at a time, and those that wait are combined. The future succeeds even if members lack a
+        term. If it fails, the update was inconclusive and can be repeated.
+        """
+        with self._lock:
+            if version in self._waiting:
+                self._waiting[version][0].extend(calls)
+                return self._waiting[version][1]
+            future: RaftFuture[None] = RaftFuture(self._runtime)
+            self._waiting[version] = [*calls], future
+            previous, self._last = self._last, future
+
+        def start(_: object) -> RaftFuture[None]:
+            with self._lock:
+                combined = self._waiting.pop(version)[0]
+            return self._then(self._raft.read_index(_TIMEOUT), partial(self._revise, version, combined))
+
+        return chain(previous, start, future)
+
+    def _ask(self, version: int, terms: Iterable[Term]) -> RaftFuture[Survey]:
+        configuration, listed = self._internals.configuration, sorted(terms, key=pack)
+        members = dict.fromkeys(member.id for member in configuration.servers)
+        question = describe_request("code", version, listed), self.describe(version, listed)
+
+        def finish(probed: RaftFuture[Any]) -> Survey:
+            survey = Survey(configuration, probed.result())
+            if not survey.has_quorum() or configuration != self._internals.configuration:
+                raise NotAppliedError("the cluster is waiting for a quorum to describe its code")
+            return survey
+
+        return self._then(self._surveyor.probe(members, question), finish)
+
+    def _revise(self, version: int, calls: list[Call], caught_up: RaftFuture[Any]) -> RaftFuture[None]:
+        """Ask the members what they declare, then what they lack, and append the result if it is a change."""
+        caught_up.result()
+        packed, current = SessionsInternals(self._sessions).manifests, class_versions(self._owner)[0]
+        manifests = {number: each for number, each in unpack_manifests(packed).items() if number >= current}
+        version, before = max(version, current), manifests.get(current, Manifest())
+        old = manifests.get(current) if version == current else None  # No call has used a prepared one.
+
+        def ask_for_terms(described: RaftFuture[Survey]) -> RaftFuture[None]:
+            declared = {tuple(term) for about in _with_code(described.result()) for term in about["terms"]}
+            wanted = _wanted_terms(before, declared, calls) | (set() if old else declared)
+            return self._then(self._ask(version, wanted), partial(append, wanted))
+
+        def append(wanted: set[Term], surveyed: RaftFuture[Survey]) -> RaftFuture[None] | None:
+            survey = surveyed.result()
+            lacking = _lacking_members(survey)
+            self._lacking = {
+                term: (ids, len(ids) >= len(_with_code(survey))) for term, ids in lacking.items()
+            }
+            new = _revised(old, wanted, lacking, survey)
+            data = pack_manifests(manifests | {version: new})
+            if new == manifests.get(version):
+                return None
+            if len(data) > _MAX_BYTES:
+                raise NotAppliedError(f"the manifest would exceed {_MAX_BYTES} bytes. Use smaller defaults")
+            return self._then(
+                self._internals.forward(set_manifests(checksum(packed), data), _TIMEOUT), finish
+            )
+
+        def finish(applied: RaftFuture[bytes]) -> RaftFuture[None] | None:
+            return None if read_answer(applied.result()) else self._revise(version, calls, applied)
+
+        return self._then(self._ask(version, ()), ask_for_terms)
+
+
+def _with_code(survey: Survey) -> list[Description]:
+    return [about for about in survey.descriptions.values() if about and "terms" in about]
+
+
+def _wanted_terms(manifest: Manifest, declared: set[Term], calls: list[Call]) -> set[Term]:
+    """Return the terms of ``manifest``, those that ``calls`` add, and those that bind no older code."""
+    wanted = {
+        *manifest.active,
+        *manifest.retired,
+        *(term for term in declared if term[0] in ("argument", "parameter")),
+    }
+    known = manifest.active | {term for term in declared if term[0] in ("argument", "codec")}
+    for call in calls:
+        if call.name != MIGRATE:
+            wanted.update(
+                islice((term for term in used_terms(call, known) if term not in wanted), _MAX_NEW_TERMS)
+            )
+    return wanted
+
+
+def _lacking_members(survey: Survey) -> dict[Term, list[str]]:
+    lacking: dict[Term, list[str]] = {}
+    for id, about in survey.descriptions.items():
+        for term in (about or {}).get("lacks", ()):
+            lacking.setdefault(tuple(term), []).append(id)
+    return lacking
+
+
+def _revised(
+    old: Manifest | None, wanted: set[Term], lacking: dict[Term, list[str]], survey: Survey
+) -> Manifest:
+    """Return the manifest that follows from the members' answers."""
+    active, retired, attributes, sources = old or Manifest()
+    terms = wanted - lacking.keys()
+    terms |= {term for term in active - terms if survey.has_quorum(without=lacking[term])}
+    # The position of a parameter matters only once a call may pass it.
+    passed = {(term[1], position) for term in terms if term[0] == "command" for position in range(term[2])}
+    terms -= {term for term in terms - active if term[0] == "parameter" and term[1:3] not in passed}
+    members = _with_code(survey)
+    if members and (old is None or None not in survey.descriptions.values()):
+        if all(about["attributes"] == members[0]["attributes"] for about in members):
+            attributes = tuple(members[0]["attributes"])
+        agreed = set.intersection(*(set(about["sources"].items()) for about in members))
+        sources = {**sources, **dict(agreed)}
+    return Manifest(frozenset(terms), (active | retired) - terms, attributes, sources)
