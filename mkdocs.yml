@@ -91,6 +91,7 @@ nav:
       - design/elections-and-empty-disks.md
       - design/membership.md
       - design/state-machines.md
+      - design/releases.md
       - design/snapshots-and-restore.md
       - design/on-disk-state.md
       - design/storage.md

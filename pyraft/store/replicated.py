@@ -167,6 +167,11 @@ class Replicated(FSM):
     - ``compatible_with``: The lowest version whose calls mean the same as those of this version. Callers of
       these versions keep working throughout an upgrade. The default is ``version``.
 
+    Until the migration, queries and hooks such as ``session_ended`` run on the old version. With
+    ``compatible_with``, a local read sees the old version's attributes, properties and methods. Without it, or
+    for an attribute that only the new ``__init__`` sets, the read fails with the kind ``MigrationPending``. A
+    value in the class body counts as a constant, so define new state in ``__init__``.
+
     Snapshots include every attribute. If the class gains an attribute without a new version, restoring an older
     snapshot gives it the value set by ``__init__``. If an attribute is renamed or removed or changes its type,
     the stored value is restored unchanged, and the status reports it. A ``Server`` does not start if a renamed

@@ -1,0 +1,295 @@
+"""Releases without a class version: which calls the manifest allows, and what the members report."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import field, make_dataclass
+from datetime import time
+from enum import Enum, Flag
+from io import BytesIO
+from ipaddress import IPv4Address
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from pyraft import CommandFailedError, ConfigError, Replicated, Sessions, command
+from pyraft.log import Log
+from pyraft.raft import RaftInternals
+from pyraft.store import TypeCodec, encode_call, extensions, read_answer
+from pyraft.store.dispatch import class_versions, differences, try_migration
+from pyraft.store.replicated import UpdateNeededError
+from tests.support.deployments import Deployment
+from tests.support.gateways import followers
+
+Color, Mode = Enum("Color", "RED BLUE"), Flag("Mode", "READ WRITE")
+Item = make_dataclass("Item", ["id", ("color", Color, field(default=Color.BLUE))], frozen=True)
+Tag = make_dataclass("Tag", ["text"])
+OldItem = make_dataclass("Item", ["id"], frozen=True)
+
+
+class Old(Replicated, types=[Enum("Color", "RED"), Flag("Mode", "READ"), OldItem]):
+    def __init__(self):
+        self.count = 0
+
+    @command
+    def add(self, item):
+        self.count += 1
+        return self.count
+
+    @command
+    def reset(self):
+        self.count = 0
+
+
+class New(Replicated, types=[Color, Mode, Item, Tag, TypeCodec(IPv4Address, str, IPv4Address)]):
+    def __init__(self):
+        self.count = 0
+
+    @command
+    def add(self, item, color=Color.BLUE):
+        self.count += 1
+        return self.count
+
+    @command
+    def reset(self):
+        self.count = 0
+
+    @command
+    def bump(self):
+        return self.add(None)
+
+
+class WithoutReset(Old):
+    reset = None
+
+
+USES = {
+    "command": (New.bump,),
+    "parameter": (New.add, 1, Color.RED),
+    "type": (New.add, [{"key": Tag("a")}]),
+    "field": (New.add, Item(1, Color.RED)),
+    "member": (New.add, (Color.BLUE,)),
+    "member in a key": (New.add, {Color.BLUE: 1}),
+    "flag": (New.add, Mode.READ | Mode.WRITE),
+    "codec": (New.add, {IPv4Address("192.0.2.1")}),
+}
+ROUTES = {
+    "session": lambda sim, *call: sim.call(*call),
+    "gateway": lambda sim, *call: sim.wait(sim.gateway(followers(sim)[0]).apply(encode_call(*call))),
+    "apply": lambda sim, *call: sim.wait(sim.cluster.leader().raft.apply(encode_call(*call))),
+    "forward": lambda sim, *call: sim.wait(followers(sim)[0].raft.apply(encode_call(*call), forward=True)),
+}
+
+
+@contextmanager
+def deployed(first, *later):
+    """Yield a cluster that began with ``first``, in which n1, n2 and so on now run the ``later`` classes."""
+    sim = Deployment(code=first)
+    with sim.cluster as cluster:
+        cluster.leader()
+        cluster.run(1)
+        sim.open_all()
+        sim.session, sim.servers = sim.open_session(600), list(cluster.servers.values())
+        for server, code in zip(sim.servers, later, strict=False):
+            sim.upgrade(server, code)
+        yield sim
+
+
+def lead(sim, server):
+    if sim.cluster.leader() is not server:
+        sim.wait(sim.cluster.leader().raft.leadership_transfer(server.id))
+    sim.cluster.run(0.5)
+
+
+def kind_of(send, sim, *call):
+    with pytest.raises(CommandFailedError) as failed:
+        send(sim, *call)
+    return failed.value.kind, isinstance(failed.value, ConfigError)
+
+
+def problems(sim):
+    sim.cluster.run(0.5)
+    assert [server.raft.failure for server in sim.servers] == [None] * 3
+    return ["".join(server.raft.status().problems) for server in sim.servers]
+
+
+@pytest.mark.parametrize("send", ROUTES.values(), ids=ROUTES)
+def test_what_is_new_waits_for_the_last_member_whoever_leads(send):
+    with deployed(Old, New, New) as sim:
+        for leader in sim.servers[1:]:
+            lead(sim, leader)
+            for name, call in USES.items():
+                assert kind_of(send, sim, *call) == ("ClassVersionTooLow", False), name
+        sim.upgrade(sim.servers[2], New)
+
+        assert [send(sim, *call) for call in USES.values()] == list(range(1, len(USES) + 1))
+        assert problems(sim) == [""] * 3
+        sim.assert_members_agree()
+
+
+@pytest.mark.parametrize("send", ROUTES.values(), ids=ROUTES)
+def test_defaults_are_no_use_so_the_old_release_can_return(send):
+    with deployed(Old, New) as sim:
+        lead(sim, sim.servers[1])
+        values = [Item(1), Mode.READ, Mode(0), time(1, tzinfo=ZoneInfo("Europe/Paris"))]
+        assert send(sim, New.add, values) == 1
+        for server in sim.servers[1:]:
+            sim.upgrade(server, New)
+        assert (send(sim, New.add, Item(2)), send(sim, Old.add, OldItem(3))) == (2, 3)
+        for server in sim.servers:
+            sim.upgrade(server, Old)
+
+        assert send(sim, New.add, Item(4)) == 4
+        assert problems(sim) == [""] * 3
+
+
+def test_entry_outside_the_manifest_is_rejected_by_members_that_could_run_it():
+    with deployed(Old, New, New) as sim:
+        applied = RaftInternals(sim.cluster.leader().raft).apply(encode_call(New.bump), extensions.do())
+
+        with pytest.raises(CommandFailedError, match="ClassVersionTooLow"):
+            read_answer(sim.wait(applied))
+        assert problems(sim) == [""] * 3
+        assert [server.fsm.fsm.count for server in sim.servers] == [0] * 3
+
+
+def test_direct_calls_and_barriers_keep_their_order_behind_a_new_command():
+    with deployed(Old, New, New, New) as sim:
+        raft = sim.cluster.leader().raft
+        calls = [raft.apply(encode_call(*call)) for call in [(Old.add, 1), *USES.values(), (Old.add, 1)]]
+        sim.wait(raft.barrier())
+
+        assert sim.cluster.leader().fsm.fsm.count == len(calls)
+        assert [sim.wait(call) for call in calls] == list(range(1, len(calls) + 1))
+
+
+def test_member_that_is_down_delays_no_command_and_never_rejects_it_alone():
+    with deployed(Old, New, New) as sim:
+        sim.cluster.crash(sim.servers[2])
+        sim.cluster.run(2)
+        assert sim.call(New.bump) == 1
+        old = Sessions(Old())
+        old.restore(BytesIO(snapshot_of(sim)))
+
+    assert [each.name for each in differences(old)] == ["bump"]
+    with pytest.raises(UpdateNeededError):
+        old.apply(Log(99, data=encode_call(New.bump), extensions=extensions.do()))
+
+
+def snapshot_of(sim):
+    sink = BytesIO()
+    sim.cluster.leader().fsm.snapshot().persist(sink)
+    return sink.getvalue()
+
+
+def test_removed_command_is_reported_and_retired_before_it_can_stop_a_quorum():
+    with deployed(Old, WithoutReset) as sim:
+        assert ["'reset'" in text for text in problems(sim)] == [True, False, False]
+        sim.upgrade(sim.servers[1], WithoutReset)
+        lead(sim, sim.servers[2])
+        for send in ROUTES.values():
+            assert kind_of(send, sim, Old.reset) == ("ClassVersionTooOld", True)
+        for server in sim.servers[:2]:
+            sim.upgrade(server, Old)
+
+        assert sim.call(Old.reset) is None
+        assert problems(sim) == [""] * 3
+
+
+def test_inserted_parameter_is_reported_and_a_renamed_one_is_not():
+    class Inserted(Old):
+        @command
+        def add(self, urgent=False, item=None): ...
+
+    class Renamed(Old):
+        @command
+        def add(self, thing): ...
+
+    with deployed(Old, Inserted, Renamed) as sim:
+        assert ["parameter 'item'" in text for text in problems(sim)] == [True, False, False]
+
+
+def test_edited_source_is_advice_until_all_members_agree():
+    with deployed(Old, New, New) as sim:
+        assert problems(sim) == [""] * 3
+        assert [each.name for each in differences(sim.servers[0].fsm)] == ["add"]
+        sim.upgrade(sim.servers[2], New)
+        sim.cluster.run(1)
+
+        assert differences(sim.servers[0].fsm) == []
+
+
+def with_attributes(**attributes):
+    class Edited(Replicated):
+        def __init__(self):
+            for name, value in attributes.items():
+                setattr(self, name, value)
+
+    return Edited
+
+
+def test_only_an_attribute_that_replaces_one_with_data_keeps_a_state_from_loading():
+    with deployed(with_attributes(orders=[5], drafts=[])) as sim:
+        both = snapshot_of(sim)
+        for server in sim.servers:
+            sim.wait(server.raft.snapshot())
+            sim.upgrade(server, with_attributes(drafts=[]))
+        assert all("'orders'" in text for text in problems(sim))
+        dropped = snapshot_of(sim)
+
+    with pytest.raises(UpdateNeededError, match="hides stored data: 'orders'"):
+        Sessions(with_attributes(purchases=[], drafts=[])()).restore(BytesIO(both))
+    Sessions(with_attributes(orders=[], sketches=[])()).restore(BytesIO(both))
+    Sessions(with_attributes(purchases=[], drafts=[])()).restore(BytesIO(dropped))
+
+
+def test_direct_call_does_not_migrate_past_a_member_with_the_old_class():
+    class Second(Old, version=2, previous=Old):
+        def migrate(self, old): ...
+
+    with deployed(Old, Second, Second) as sim:
+        for send in ROUTES.values():
+            assert kind_of(send, sim, Second.add, 1) == ("ClassVersionTooLow", False)
+        sim.upgrade(sim.servers[2], Second)
+
+        assert ROUTES["forward"](sim, Second.add, 1) == 1
+        assert problems(sim) == [""] * 3
+        assert class_versions(sim.servers[0].fsm) == (2, 2)
+
+
+class Lazy(Old):
+    @command
+    def note(self, text):
+        self.notes = [*getattr(self, "notes", []), text]
+
+
+def tried(code):
+    fsm = code()
+    fsm.apply(Log(1, data=encode_call(Lazy.note, "a")))
+    return [each.name for each in try_migration(fsm, 2)]
+
+
+def test_trial_accounts_for_every_stored_attribute():
+    class Forgets(Lazy, version=2, previous=Lazy):
+        def migrate(self, old): ...
+
+    class Confirms(Lazy, version=2, previous=Lazy):
+        def migrate(self, old):
+            vars(old).pop("notes", None)
+
+    class Omits(Replicated, version=2, previous=Lazy):
+        def migrate(self, old): ...
+
+    with pytest.raises(UpdateNeededError, match="'notes', which the class still uses"):
+        tried(Forgets)
+    assert (tried(Confirms), tried(Omits)) == ([], ["count", "notes"])
+
+
+def test_migration_without_a_version_is_reported_unless_a_subclass_states_one():
+    class Forgotten(Old):
+        def migrate(self, old): ...
+
+    class Stated(Forgotten, version=2, previous=Old): ...
+
+    with deployed(Old, Forgotten, Stated) as sim:
+        assert ["version=2" in text for text in problems(sim)] == [True, False, False]
