@@ -2,7 +2,7 @@
 
 A value that msgpack cannot represent exactly becomes a dict with one key, ``{"$Name": content}``. The name is
 only ever looked up in a ``TypeTable``, never imported. No constructor or validator of a dataclass or model runs,
-because it could change the value or read a clock.
+because it could change the value or read a clock. The exception is a missing field with ``validate_default``.
 
 The encoded form is stored in logs and snapshots and compared between members, so it must never change.
 
@@ -34,6 +34,7 @@ import msgpack
 from ...runtime.introspection import names_nothing, signature
 from ..codec import pack, unpack
 from ..limits import check_limits
+from .validated_defaults import validated_default
 
 T = TypeVar("T")
 
@@ -160,7 +161,8 @@ class TypeTable:
         """Return those ``constant_defaults`` of ``kind`` that can be encoded, in their plain form."""
         if (kind, purpose) not in self._defaults:
             found = {}
-            for name, default in constant_defaults(kind).items():
+            # Results and digests are compared with those of pyraft 0.4, which knows only the declared defaults.
+            for name, default in constant_defaults(kind, {} if purpose == "storage" else None).items():
                 with suppress(Exception):  # Includes whatever a TypeCodec raises.
                     found[name] = self.encode(default, purpose)
             self._defaults[kind, purpose] = found
@@ -268,8 +270,13 @@ def _private_names(kind: type) -> Iterable[str]:
     return getattr(kind, "__private_attributes__", ())
 
 
-def constant_defaults(kind: Any) -> dict[str, Any]:
-    """Return the defaults of the ``stored_names``, except from factories such as ``uuid4`` that differ by member."""
+def constant_defaults(kind: Any, record: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return the defaults of the ``stored_names``, except from factories such as ``uuid4`` that differ by member.
+
+    Args:
+        record: The fields that a value has. If given, the defaults of its other fields are those that the
+            constructor stores, which differ from the declared ones with pydantic's ``validate_default``.
+    """
     if dataclasses.is_dataclass(kind):
         fields: dict[str, Any] = {field.name: field for field in dataclasses.fields(kind)}
         fields = {name: getattr(kind, "__pydantic_fields__", {}).get(name, fields[name]) for name in fields}
@@ -284,9 +291,11 @@ def constant_defaults(kind: Any) -> dict[str, Any]:
             found[name] = factory()
         elif isinstance(factory, type) and field_names(factory) and not _has_init_hook(factory):
             with suppress(UnknownTypeError):
-                found[name] = _build_record(factory, field_names(factory), {})
+                found[name] = _build_record(factory, field_names(factory), {}, record is not None)
         elif default is not dataclasses.MISSING and type(default).__name__ != "PydanticUndefinedType":
             found[name] = default
+        if record is not None and name in found and name not in record:
+            found[name] = validated_default(kind, name, found[name], found | record)
     return found
 
 
@@ -730,18 +739,20 @@ def _enum_member(kind: type[Enum], content: Any) -> Enum:
         raise UnknownTypeError(f"{kind.__name__} has no member {content!r:.200}") from None
 
 
-def _build_record(kind: Any, names: list[str], content: dict[str, Any]) -> Any:
+def _build_record(kind: Any, names: list[str], content: dict[str, Any], validates: bool = True) -> Any:
     extra, private, unset = content.pop(_EXTRA, {}), content.pop(_PRIVATE, {}), content.pop(_UNSET, [])
     if unknown := [name for name in content if name not in names]:
         raise UnknownTypeError(f"{kind.__name__} has no field {unknown[0]!r:.200}")
-    fields = content if list(content) == names else _with_defaults(kind, names, content)
+    fields = content if list(content) == names else _with_defaults(kind, names, content, validates)
     if issubclass(kind, tuple):
         return tuple.__new__(kind, fields.values())
     value = object.__new__(kind)
     if is_pydantic(kind):
         if added := kind.__private_attributes__.keys() - private.keys():
             private |= {
-                name: deepcopy(item) for name, item in constant_defaults(kind).items() if name in added
+                name: deepcopy(item)
+                for name, item in constant_defaults(kind, fields if validates else None).items()
+                if name in added
             }
         state = {
             "__dict__": fields,
@@ -758,9 +769,11 @@ def _build_record(kind: Any, names: list[str], content: dict[str, Any]) -> Any:
     return value
 
 
-def _with_defaults(kind: Any, names: list[str], content: dict[str, Any]) -> dict[str, Any]:
+def _with_defaults(
+    kind: Any, names: list[str], content: dict[str, Any], validates: bool = False
+) -> dict[str, Any]:
     """Add the fields that older code did not have."""
-    fields, defaults = {}, constant_defaults(kind)
+    fields, defaults = {}, constant_defaults(kind, content if validates else None)
     for name in names:
         if name in content:
             fields[name] = content[name]

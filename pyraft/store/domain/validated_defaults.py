@@ -1,0 +1,67 @@
+"""Convert a default as pydantic does for a field with ``validate_default``, without building the model."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from functools import lru_cache
+from typing import Any
+
+_log = logging.getLogger(__name__)
+
+
+def validated_default(kind: type, name: str, default: Any, others: Mapping[str, Any]) -> Any:
+    """Return the value that the constructor stores for ``default``. Validators may read the fields in ``others``.
+
+    If they fail or vary, the result is ``default`` itself: stored data must open, and be the same on every member.
+    """
+    if (validator := _validators(kind).get(name)) is not None:
+        with suppress(Exception):
+            first, second = (
+                validator.validate_python({**others, name: deepcopy(default)})[name] for _ in range(2)
+            )
+            if first == second:
+                return first
+            _warn_of_varying_default(kind, name)
+    return default
+
+
+@lru_cache(1024)
+def _warn_of_varying_default(kind: type, name: str) -> None:
+    _log.warning(
+        "the default of %s.%s is not constant, because its validator returns varying values. A stored value that "
+        "lacks the field gets the default as it is declared. Set the field in a command or in migrate() instead",
+        kind.__name__,
+        name,
+    )
+
+
+@lru_cache(1024)
+def _validators(kind: Any) -> dict[str, Any]:
+    """Return, for each field with ``validate_default``, a validator of dicts that converts only that field."""
+    config: dict[str, Any] = {}
+    try:
+        node = kind.__pydantic_core_schema__
+        definitions = {each["ref"]: each for each in node.get("definitions", ())}
+        while node["type"] not in ("model-fields", "dataclass-args"):
+            config = node.get("config", config)
+            node = definitions[node["schema_ref"]] if node["type"] == "definition-ref" else node["schema"]
+    except Exception:  # It is not a pydantic type, is not fully defined, or has a schema of its own.
+        return {}
+    fields = (
+        node["fields"] if node["type"] == "model-fields" else {each["name"]: each for each in node["fields"]}
+    )
+    core, validators = sys.modules["pydantic_core"], {}
+    build = core.core_schema
+    unchanged = dict.fromkeys(fields, build.typed_dict_field(build.any_schema(), required=False))
+    for name, field in fields.items():
+        if field["schema"].get("validate_default", config.get("validate_default")):
+            own = {name: build.typed_dict_field(field["schema"], required=False)}
+            schema = build.typed_dict_schema(unchanged | own, extra_behavior="ignore", config=config)
+            validators[name] = core.SchemaValidator(
+                build.definitions_schema(schema, [*definitions.values()]), config
+            )
+    return validators
