@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Iterable
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import cached_property, partialmethod
 from hashlib import sha256
+from itertools import groupby
 from typing import Any
 
 from ..codec import pack
+from ..sqlite.statements import tokens
 from .values import TypeTable
 
 _HOOKS = ("execute", "session_ended", "set_limit")
-_IGNORED = frozenset(
-    {"annotation", "returns", "decorator_list", "type_params", "type_comment", "ctx", "kind"}
-)
+_IGNORED = frozenset({"annotation", "returns", "type_params", "type_comment", "ctx", "kind"})
+_MARKERS = frozenset({"command", "query", "override", "final"})
+"""The decorators that do not change what a method computes."""
 
 
 def source_digests(cls: type, commands: Iterable[str], types: TypeTable) -> dict[str, bytes]:
@@ -28,58 +33,151 @@ def source_digests(cls: type, commands: Iterable[str], types: TypeTable) -> dict
     Constants are the values in the class body, and the global names in capitals that those methods read. Whatever
     has no source or cannot be encoded is left out.
     """
-    bodies = [
-        vars(base) for base in cls.__mro__ if not base.__module__.startswith(("pyraft.store", "pyraft.fsm"))
+    bases = [
+        base for base in cls.__mro__ if not str(base.__module__).startswith(("pyraft.store", "pyraft.fsm"))
     ]
-    constants = {name: value for body in bodies[::-1] for name, value in body.items() if name[:2] != "__"}
-    forms: dict[str, list[Any]] = {}
-    pending = [*commands, *_HOOKS]
-    while pending:
-        if (name := pending.pop()) in forms:
-            continue
-        forms[name] = []
-        with suppress(OSError, TypeError, SyntaxError, ValueError, RecursionError):
-            members = [getattr(body.get(name), "fget", body.get(name)) for body in bodies]
-            for function in dict.fromkeys(filter(inspect.isfunction, map(_unwrap, members))):
-                tree = _parse(function)
-                forms[name].append(_canonical(tree))
-                names = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
-                pending += [node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)]
-                for used in filter(str.isupper, names & function.__globals__.keys()):
-                    constants.setdefault(used, function.__globals__[used])
-    encoded = {name: ascii(form).encode() for name, form in forms.items() if form}
-    for name, value in constants.items():
+    constants = [*_class_constants(cls, bases)]
+    forms: defaultdict[str, set[bytes]] = defaultdict(set)  # Several modules may use the same name.
+    pending = {*commands, *_HOOKS}
+    seen: set[str] = set()
+    while pending := pending - seen:
+        seen.add(name := pending.pop())
+        with suppress(Exception):  # A member may be a proxy, which can raise anything.
+            if definitions := _definitions(bases, name):
+                forms[name].add(ascii([_canonical(tree) for tree in definitions.values()]).encode())
+            for function, tree in definitions.items():
+                pending.update(_own_attributes(function, tree))
+                constants += _global_constants(function, tree)
+    for name, value in constants:
         with suppress(Exception):  # Includes whatever a TypeCodec raises.
-            encoded[name] = types.comparable(pack(types.encode(value)))
-    return {name: sha256(data).digest()[:8] for name, data in encoded.items()}
+            encoded = types.comparable(pack(types.encode(value)))
+            forms[name].add(encoded)
+    return {name: sha256(b"".join(sorted(forms[name]))).digest()[:8] for name in sorted(forms)}
 
 
-def _unwrap(member: Any) -> Any:
-    return inspect.unwrap(member.__func__ if isinstance(member, staticmethod | classmethod) else member)
+def _is_standard(module: str | None) -> bool:
+    """Return whether a module belongs to the standard library, whose code and constants vary by version."""
+    return str(module).partition(".")[0] in sys.stdlib_module_names
+
+
+def _class_constants(cls: type, bases: list[type]) -> Iterator[tuple[str, Any]]:
+    is_sqlite = any("schema" in vars(base) for base in cls.__mro__ if base not in bases)
+    owners = {name: base for base in bases[::-1] for name in vars(base) if type(name) is str}
+    for name, base in owners.items():
+        value = vars(base)[name]
+        if is_sqlite and name == "schema" and type(value) is str:
+            # A later class version restates the result of migrations, which is no edit of the first script.
+            version = getattr(getattr(base, "__pyraft_schema__", None), "version", 1)
+            words = [word if word[0] in "'\"" else word.lower() for word in tokens(value)]
+            yield name if version == 1 else f"{name}.v{version}", words
+        elif not name.startswith("__") and name not in ("_is_protocol", "_is_runtime_protocol"):
+            yield name, value
+
+
+def _definitions(bases: list[type], name: str) -> dict[Any, ast.AST]:
+    """Return the syntax tree of each function behind the method ``name``, and of the overridden ones that it calls."""
+    trees: dict[Any, ast.AST] = {}
+    for member in (vars(base)[name] for base in bases if name in vars(base)):
+        own = {function: _parse(function) for function in _functions(member)}
+        trees |= own
+        if not any(name in _own_attributes(*definition) for definition in own.items()):
+            break
+    return trees
+
+
+def _functions(member: Any) -> list[Any]:
+    if isinstance(member, property):
+        return [*_functions(member.fget), *_functions(member.fset), *_functions(member.fdel)]
+    if isinstance(member, cached_property | partialmethod):
+        return _functions(member.func)
+    function = inspect.unwrap(member)
+    return [function] if inspect.isfunction(function) and not _is_standard(function.__module__) else []
+
+
+def _own_attributes(function: Any, tree: ast.AST) -> Iterator[str]:
+    """Yield the names that a method looks up on its object or on a class. ``self.items.get`` has only "items"."""
+    scopes = function.__code__.co_qualname.split(".")
+    receivers = {*function.__code__.co_varnames[:1], *function.__code__.co_freevars, "super", "type"}
+    for node in _walk(tree):
+        if not isinstance(node, ast.Attribute):
+            continue
+        name = ast.unparse(node.value.func if isinstance(node.value, ast.Call) else node.value)
+        is_class = issubclass(type(_global_value(function, node.value)), type)
+        if is_class or name.removesuffix(".__class__") in receivers:
+            is_private = node.attr.startswith("__") and not node.attr.endswith("__") and len(scopes) > 1
+            yield f"_{scopes[-2].lstrip('_')}{node.attr}" if is_private else node.attr
+
+
+def _global_constants(function: Any, tree: ast.AST) -> Iterator[tuple[str, Any]]:
+    for node in _walk(tree):
+        match node:
+            case ast.Name(name) | ast.Attribute(_, name) if name.isupper():
+                yield name, _global_value(function, node)
+
+
+def _global_value(function: Any, node: ast.AST) -> Any:
+    """Return the value of ``NAME`` or ``module.NAME``, or else ``...``, which cannot be encoded."""
+    match node:
+        case ast.Name(name):
+            return function.__globals__.get(name, ...)
+        case ast.Attribute(value, name):
+            module = _global_value(function, value)
+            if type(module) is type(sys) and not _is_standard(module.__name__):
+                return vars(module).get(name, ...)
+    return ...
 
 
 def _parse(function: Any) -> ast.AST:
     # Removing the indentation would fail on a string whose lines start further left.
     source = inspect.getsource(function)
-    return ast.parse(f"if 1:\n{source}" if source[0].isspace() else source)
+    tree = ast.parse(f"if 1:\n{source}" if source[0].isspace() else source)
+    return next(node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.Lambda))
+
+
+def _fields(node: ast.AST) -> dict[str, Any]:
+    """Return the fields of ``node`` that affect what it computes."""
+    fields = {name: value for name, value in ast.iter_fields(node) if name not in _IGNORED}
+    if decorators := fields.get("decorator_list"):
+        fields["decorator_list"] = [
+            each for each in decorators if ast.unparse(each).split(".")[-1] not in _MARKERS
+        ]
+    return fields
+
+
+def _walk(node: Any) -> Iterator[ast.AST]:
+    if isinstance(node, ast.AST):
+        yield node
+        yield from _walk([*_fields(node).values()])
+    elif isinstance(node, list):
+        for item in node:
+            yield from _walk(item)
 
 
 def _canonical(node: Any) -> Any:
     """Return a syntax tree as lists. Empty fields are omitted, because new Python versions add some."""
     match node:
-        case ast.Expr(ast.Constant()):  # A docstring.
+        case ast.Expr(ast.Constant()) | ast.Pass():  # The first is a docstring.
             return None
-        case ast.Constant(value):
+        case ast.Constant(value) | ast.MatchSingleton(value):
             return ascii(value)
-        case ast.JoinedStr(values):  # Some versions add empty parts.
-            return [_canonical(part) for part in values if getattr(part, "value", None) != ""]
+        case ast.JoinedStr(values):
+            return _canonical_text(values)
         case ast.AnnAssign(target, _, value):
             return value and _canonical(ast.Assign([target], value))
         case ast.AST():
-            fields = {
-                name: _canonical(value) for name, value in ast.iter_fields(node) if name not in _IGNORED
-            }
+            fields = {name: _canonical(value) for name, value in _fields(node).items()}
             return [type(node).__name__, *((name, fields[name]) for name in sorted(fields) if fields[name])]
         case list():
             return [form for item in node if (form := _canonical(item)) or item is None]
     return node
+
+
+def _canonical_text(values: list[Any]) -> Any:
+    """Return the parts of an f-string. Some Python versions split its literal text, or add empty parts."""
+    parts: list[Any] = []
+    for kind, group in groupby(values, type):
+        if kind is not ast.Constant:
+            parts += map(_canonical, group)
+        elif text := "".join(part.value for part in group):
+            parts.append(ascii(text))
+    return parts[0] if len(parts) == 1 else parts or ascii("")
