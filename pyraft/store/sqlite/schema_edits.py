@@ -13,6 +13,8 @@ from .statements import _unquote, tokens
 _Clause = tuple[str, str]
 """The name of a table and one of its columns or constraints, or that of another object and its definition."""
 
+_NOT_COLUMNS = ("constraint", "primary", "unique", "check", "foreign")
+
 
 class SchemaEdits:
     """The clauses by which a class's script differs from the one that created the database."""
@@ -26,30 +28,58 @@ class SchemaEdits:
             is_restated: Whether ``current`` describes the result of migrations, whose wording it need not have.
         """
         self.is_restated = is_restated
-        before, after = self._created_by(stored, configure), self._created_by(current, configure)
-        self._added, self._removed = after - before, before - after
+        before, known_errors = self._created_by(stored, configure)
+        after, errors = self._created_by(current, configure)
+        self._added, self._removed = {*after} - {*before}, {*before} - {*after}
+        self._errors = [error for error in errors if error not in known_errors]
+        old = {} if is_restated else _columns(before)
+        self._reordered = {
+            name: columns
+            for name, columns in _columns(after).items()
+            if sorted(columns) == sorted(old.get(name, ())) and columns != old[name]
+        }
 
-    def _created_by(self, script: str, configure: Callable[[sqlite3.Connection], None]) -> set[_Clause]:
-        with closing(sqlite3.connect(":memory:")) as connection:
-            with suppress(Exception):  # The tables that an invalid script does not create count as removed.
+    def _created_by(
+        self, script: str, configure: Callable[[sqlite3.Connection], None]
+    ) -> tuple[list[_Clause], list[str]]:
+        """Return the clauses that ``script`` creates, and the errors of its statements."""
+        with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+            with suppress(Exception):  # It may expect a file, or the tables.
                 configure(connection)
-                connection.executescript(script)
+            connection.set_authorizer(None)
+            connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)  # The script must not write to any file.
             connection.text_factory = str
-            return self._clauses(sqlite3.Cursor(connection))
+            cursor = sqlite3.Cursor(connection)
+            errors = [*_run(cursor, script)]
+            shadows = {row[1].lower() for row in cursor.execute("PRAGMA table_list") if row[2] == "shadow"}
+            return [clause for clause in self._clauses(cursor) if clause[0] not in shadows], errors
 
-    def _clauses(self, cursor: sqlite3.Cursor) -> set[_Clause]:
+    def _clauses(self, cursor: sqlite3.Cursor) -> list[_Clause]:
         rows = cursor.execute(
             "SELECT name, sql FROM sqlite_master WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*'"
         )
-        count = 1 if self.is_restated else None
-        return {(name.lower(), " ".join(words[:count])) for name, sql in rows for words in _split(sql)}
+        clauses = [(name.lower(), words) for name, sql in rows for words in _split(sql)]
+        if self.is_restated:  # A constraint may be written with its column, on its own, or as an index.
+            return [
+                (name, name if first == "create" else first)
+                for name, (first, *_) in clauses
+                if first not in _NOT_COLUMNS
+            ]
+        return [(name, " ".join(words)) for name, words in clauses]
 
     def differences(self, owner: str, cursor: sqlite3.Cursor) -> Iterator[Difference]:
         """Yield one difference for each object in which the database of ``cursor`` has not followed the edits."""
-        actual = self._clauses(cursor)
+        if self._errors:
+            text = f"{owner}.schema is invalid, so a new member could not start: {self._errors[0]}. Revert it"
+            yield Difference("schema", text, Severity.MISFIT)
+        clauses = self._clauses(cursor)
+        actual = {*clauses}
         places = dict.fromkeys(self._added - actual, "schema") | dict.fromkeys(
             self._removed & actual, "database"
         )
+        for name, columns in self._reordered.items():
+            if [column for column in _columns(clauses).get(name, ()) if column in columns] != columns:
+                places[name, f"({', '.join(columns)})"] = "schema"
         for name in sorted({name for name, _ in places}):
             found = [
                 f"only the {places[key]} has `{key[1][:200]}`" for key in sorted(places) if key[0] == name
@@ -62,18 +92,42 @@ class SchemaEdits:
             )
 
 
+def _run(cursor: sqlite3.Cursor, script: str) -> Iterator[str]:
+    """Run every statement, and yield the errors. One may need a function that ``configure`` no longer has."""
+    statement, parts = "", script.split(";")
+    for number, part in enumerate(parts, 1):
+        statement += part + ";"
+        try:
+            if number < len(parts) and not sqlite3.complete_statement(statement):
+                continue
+            cursor.execute(statement)
+        except (sqlite3.Error, ValueError) as error:
+            yield str(error)
+        statement = ""
+
+
+def _columns(clauses: list[_Clause]) -> dict[str, list[str]]:
+    """Return the columns of each table, in order."""
+    columns: dict[str, list[str]] = {}
+    for name, text in clauses:
+        if (first := text.partition(" ")[0]) not in (*_NOT_COLUMNS, "create", "strict", "without"):
+            columns.setdefault(name, []).append(first)
+    return columns
+
+
 @lru_cache(1024)
 def _split(sql: str) -> list[list[str]]:
     """Return the words of each column and constraint of a table, or those of any other statement."""
-    words = [word if word[0] == "'" else _unquote(word).lower() for word in tokens(sql)]
+    written = tokens(sql)
+    words = [word if word[0] == "'" else _unquote(word).lower() for word in written]
     if words[1] != "table":
         return [words]
     clauses: list[list[str]] = [[]]
-    depth = 1
-    for word in words[words.index("(") + 1 :]:
-        depth += (word == "(") - (word == ")")
-        if (word, depth) in ((",", 1), (")", 0)):
+    depth, start = 1, written.index("(") + 1
+    for raw, word in zip(written[start:], words[start:], strict=True):
+        depth += (raw == "(") - (raw == ")")
+        if (raw, depth) in ((",", 1), (")", 0), (",", 0)):
             clauses.append([])
-        else:
-            clauses[-1].append(word)
+        else:  # The name of a column may be in single quotes.
+            clauses[-1].append(word if clauses[-1] else _unquote(raw).lower())
     return [clause for clause in clauses if clause]
