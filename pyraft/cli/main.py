@@ -641,7 +641,17 @@ def _add_offline(commands: Any) -> None:
     check.add_argument(
         "--fsm",
         metavar="MODULE:CLASS",
-        help="also test that this state machine restores the snapshot, replays the log as before, and migrates",
+        help="also test that this state machine fits the state, replays the log as before, and migrates",
+    )
+    check.add_argument(
+        "--strict", action="store_true", help="with --fsm, fail for every warning, such as an edited command"
+    )
+    check.add_argument(
+        "--accept",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="with --fsm, accept the differences that the report lists under this name (repeatable)",
     )
     for command in (log, check):
         command.add_argument("--json", action="store_true", help="print JSON")

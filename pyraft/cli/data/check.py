@@ -1,21 +1,25 @@
-"""The ``check`` command, which verifies a stopped server's directory without modifying it."""
+"""The ``check`` command, which verifies a stopped server's directory or a backup without modifying it."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import closing, redirect_stdout
-from dataclasses import asdict
+from functools import partial
+from typing import Literal, NamedTuple
 
 from ...errors import REJOIN, RaftError, StorageError
+from ...fsm import FSM
 from ...logstore.offline import StoppedStore
 from ...recovery import open_log
 from ...snapshots import FileSnapshotStore
 from ...snapshots.base import SnapshotMeta
 from ...snapshots.file_store import FOLDER
-from ..backup import check_file
+from ...store.domain.fit import Difference, Severity
+from ..backup import _describe, _verify_file, check_file
 from ..entries import format_members
 from ..exit_codes import CORRUPT, SUCCESS, USAGE, ExitError
 from ..offline import (
@@ -29,17 +33,25 @@ from ..offline import (
 )
 from ..output import print_json, print_out, printable
 from ..serve import create_fsm
-from .code_check import CodeReport, check_code
+from .code_check import CodeReport, check_code, check_code_on_backup, diverted_warnings
+
+
+class _Verdict(NamedTuple):
+    """One finding about ``--fsm``. ``name`` is the argument for ``--accept``, or None if it cannot be accepted."""
+
+    status: Literal["failed", "warning", "accepted"]
+    name: str | None
+    text: str
 
 
 def check(options: Namespace) -> int:
     """Verify a data directory or a backup file. Exit with 5 if it is corrupt or does not fit ``--fsm``."""
-    if os.path.isfile(options.directory):
-        if options.fsm is not None:
-            raise ExitError(USAGE, "--fsm needs the data directory of a stopped server, not a backup file")
-        return check_file(options)
+    if options.fsm is None and (options.strict or options.accept):
+        raise ExitError(USAGE, "--strict and --accept apply to a state machine. Name it with --fsm")
     with redirect_stdout(sys.stderr):  # Whatever the application prints must not mix with the report.
         fsm = None if options.fsm is None else create_fsm(options.fsm)
+    if os.path.isfile(options.directory):
+        return check_file(options) if fsm is None else _check_backup(options, fsm)
     try:
         opened = open_stopped(options.directory)
     except ExitError as failure:
@@ -60,15 +72,69 @@ def check(options: Namespace) -> int:
             findings.append(_finding(error))
         if findings:
             return _report_corruption(options, findings)
-        with redirect_stdout(sys.stderr):
-            code = CodeReport() if fsm is None else check_code(state, fsm, strict=True)
-        if options.json:
-            print_json(_as_json(state, state_index) | ({} if fsm is None else asdict(code)))
-        else:
+        if not options.json:
             _report_intact(state, state_index)
-            for text in [*code.checked, *([f"FAILED: {code.difference}"] if code.difference else [])]:
-                print_out(printable(f"{options.fsm}: {text}"))
-    return SUCCESS if code.difference is None else CORRUPT
+        if fsm is not None:
+            return _report_code(
+                options, partial(check_code, state, fsm, strict=True), _as_json(state, state_index)
+            )
+        if options.json:
+            print_json(_as_json(state, state_index))
+    return SUCCESS
+
+
+def _check_backup(options: Namespace, fsm: FSM) -> int:
+    meta = _verify_file(options.directory)
+    if not options.json:
+        print_out(f"{printable(options.directory)} is intact: {_describe(meta)}")
+    fields = {"index": meta.index, "term": meta.term, "bytes": meta.size, "damage": []}
+    return _report_code(options, partial(check_code_on_backup, options.directory, fsm), fields)
+
+
+def _report_code(options: Namespace, test: Callable[[], CodeReport], fields: dict[str, object]) -> int:
+    """Run ``test``, print its report, and return the exit code. ``fields`` are the start of the JSON object."""
+    with redirect_stdout(sys.stderr), diverted_warnings("pyraft.store.domain.schema") as undeclared:
+        report = test()
+    report.add([Difference("types", text, Severity.ADVICE) for text in undeclared])
+    verdicts = [*_judge(options, report)]
+    failures = [verdict.text for verdict in verdicts if verdict.status == "failed"]
+    unused = sorted({*options.accept} - {verdict.name for verdict in verdicts})
+    if options.json:
+        print_json(
+            {
+                **fields,
+                "checked": report.checked,
+                "difference": failures[0] if failures else None,
+                "replayed_commands": report.replayed_commands,
+                "findings": [verdict._asdict() for verdict in verdicts],
+                "unused_accepts": unused,
+            }
+        )
+    else:
+        notes = [
+            f"note: --accept {shlex.quote(name)} matches nothing that can be accepted" for name in unused
+        ]
+        for line in [*report.checked, *map(_describe_verdict, verdicts), *notes]:
+            print_out(printable(f"{options.fsm}: {line}"))
+    return CORRUPT if failures else SUCCESS
+
+
+def _judge(options: Namespace, report: CodeReport) -> Iterator[_Verdict]:
+    for text in report.failures:
+        yield _Verdict("failed", None, text)
+    for name, text, severity in sorted(report.differences, key=lambda each: -each.severity):
+        if name in options.accept:
+            yield _Verdict("accepted", name, text)
+        else:
+            yield _Verdict(
+                "failed" if options.strict or severity >= Severity.MISFIT else "warning", name, text
+            )
+
+
+def _describe_verdict(verdict: _Verdict) -> str:
+    label = "FAILED" if verdict.status == "failed" else verdict.status
+    flag = "" if verdict.name is None else f" [--accept {shlex.quote(verdict.name)}]"
+    return f"{label}: {verdict.text}{flag}"
 
 
 def _finding(error: RaftError) -> str:

@@ -1,10 +1,13 @@
-"""A test of new code against a stopped server's data, for ``pyraft check --fsm`` and a reload under ``embed``."""
+"""A test of new code against stored data, for ``pyraft check --fsm`` and a reload under ``embed``."""
 
 from __future__ import annotations
 
+import errno
+import logging
 import os
 import shutil
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,17 +16,21 @@ from ...core.apply.disk_fsm import DiskFsm
 from ...core.apply.fsm_runner import FsmRunner
 from ...core.apply.replay import RecordFile, ReplayCheck
 from ...core.snapshot.disk_startup import check_not_on_disk, open_disk_state
-from ...core.snapshot.startup import restore_newest, snapshot_position
+from ...core.snapshot.startup import _restore, restore_newest, snapshot_position
 from ...core.state.node_log import NodeLog
 from ...errors import ConfigError, FSMFailedError, RaftError
-from ...fsm import FSM, disk_state
+from ...fsm import FSM, capabilities_of, disk_state
+from ...log import Log, LogType
 from ...recovery import STATE_FOLDER, open_log
 from ...runtime import ThreadRuntime
+from ...snapshots.backup_file import read_backup
 from ...store import Sessions, dispatch
-from ...store.domain.fit import Severity
-from ...store.extensions import MARK
+from ...store.domain.fit import Difference, Severity
+from ...store.domain.machine import holder_of, is_machine, manifest_of
+from ...store.extensions import MARK, Do, read_extension
 from ...store.formats.log_fit import KIND_FILE
 from ...store.formats.session_snapshot import has_table
+from ...store.versions import MANIFESTS
 from ..entries import describe_entry
 from ..exit_codes import NEGATIVE, ExitError
 from ..offline import (
@@ -33,13 +40,40 @@ from ..offline import (
 )
 from ..output import printable
 
+_REPEATING_LOGGERS = ("pyraft.store.domain.machine", "pyraft.core.apply.replay")
+"""The loggers whose messages are also in the report."""
+
 
 @dataclass
 class CodeReport:
-    """The steps that a state machine has passed, and the first one that it has failed, if any."""
+    """The result of testing a state machine against stored data.
+
+    Attributes:
+        checked: The steps that it has passed.
+        failures: The steps that it has failed, and the data that it hides. The user cannot accept these.
+        differences: The other ways in which it does not fit the state, with which a server would run.
+        replayed_commands: The number of the state machine's own commands among the replayed entries.
+    """
 
     checked: list[str] = field(default_factory=list)
-    difference: str | None = None
+    failures: list[str] = field(default_factory=list)
+    differences: list[Difference] = field(default_factory=list)
+    replayed_commands: int = 0
+
+    @property
+    def difference(self) -> str | None:
+        """All failures in one text, or None if there are none."""
+        return "; ".join(self.failures) or None
+
+    def add(self, differences: list[Difference]) -> None:
+        """Add those of ``differences`` that are not in the report yet."""
+        for difference in differences:
+            if difference.severity is Severity.HIDES_DATA:
+                # It may be the reason why the state could not be loaded.
+                if not any(difference.text in failure for failure in self.failures):
+                    self.failures.append(difference.text)
+            elif difference not in self.differences:
+                self.differences.append(difference)
 
 
 def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
@@ -47,7 +81,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
 
     Args:
         strict: Whether to also fail for what a server survives: a pending migration that raises, and a rejected
-            snapshot that an older one and the log can replace, as in a rollback.
+            snapshot that an older one and the log can replace, as in a rollback. ``pyraft check`` always does.
 
     Raises:
         ExitError: A state on disk cannot be copied.
@@ -55,30 +89,118 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
     report = CodeReport()
     if not isinstance(fsm, Sessions) and _has_sessions(state):
         fsm = Sessions(fsm, store=True)  # The store has no effect unless the data enables it.
-    with ExitStack() as opened:
+    with diverted_warnings(*_REPEATING_LOGGERS), ExitStack() as opened:
         try:
             runner = _load_state(state, fsm, opened, strict)
         except RaftError as error:
             action = "restore the snapshot" if disk_state(fsm) is None else "open the state on disk"
-            return CodeReport(difference=f"cannot {action}: {_cause(error)}")
+            return _not_loaded(fsm, action, error)
         if runner.applied_index:
             action = "restored the snapshot" if runner.disk is None else "opened a copy of the state on disk"
             report.checked.append(f"{action} at entry {runner.applied_index}")
-        for difference in dispatch.differences(fsm):
-            if difference.severity >= (Severity.MISFIT if strict else Severity.HIDES_DATA):
-                report.difference = difference.text
-                return report
+        loaded = dispatch.differences(fsm)
+        versions = dispatch.class_versions(fsm) if loaded else None
         _replay(state, runner, report)
-        current, latest = dispatch.class_versions(fsm)
-        if strict and report.difference is None and current < latest:
-            try:
-                dispatch.try_migration(fsm, latest)
-                report.checked.append(f"migrated a copy from class version {current} to {latest}")
-            except Exception as error:
-                report.difference = (
-                    f"cannot migrate from class version {current} to {latest}: {_cause(error)}"
-                )
+        # The log may settle a difference, as with a newer manifest. A migration only ends the comparison.
+        has_migrated = versions is not None and versions != dispatch.class_versions(fsm)
+        report.add([each for each in loaded if has_migrated or each.severity is Severity.HIDES_DATA])
+        report.add(dispatch.differences(fsm))
+        if strict and runner.applied_index >= state.end.index:
+            _report_coverage(fsm, report)
+            _try_migration(fsm, report)
     return report
+
+
+def check_code_on_backup(path: str, fsm: FSM) -> CodeReport:
+    """Restore an intact backup into a new ``fsm``, and try its pending migration.
+
+    Raises:
+        ExitError: There is no room for a state on disk.
+    """
+    with diverted_warnings(*_REPEATING_LOGGERS), open(path, "rb") as file, ExitStack() as opened:
+        if not isinstance(fsm, Sessions) and (dispatch.is_store(fsm) or has_table(read_backup(file)[1])):
+            fsm = Sessions(fsm, store=True)
+        file.seek(0)
+        meta, source = read_backup(file)
+        try:
+            receiver, disk = capabilities_of(fsm).configuration_store, None
+            if (on_disk := disk_state(fsm)) is not None:
+                folder = opened.enter_context(TemporaryDirectory(prefix="pyraft-check-"))
+                disk = DiskFsm(ThreadRuntime(), on_disk, folder)
+                opened.callback(disk.close)
+                disk.open()
+            fsm.restore(source)
+            if receiver is not None:
+                receiver.store_configuration(meta.configuration_index, meta.configuration)
+            if disk is not None:
+                disk.commit(meta.index, meta.term, b"")
+        except Exception as error:
+            if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise _cannot_copy(Path(path), error) from error
+            return _not_loaded(fsm, "restore the backup", error)
+        report = CodeReport(
+            [f"restored the backup at entry {meta.index}", "replayed 0 commands, because a backup has no log"]
+        )
+        report.add(dispatch.differences(fsm))
+        _report_coverage(fsm, report)
+        _try_migration(fsm, report)
+    return report
+
+
+@contextmanager
+def diverted_warnings(*loggers: str) -> Iterator[list[str]]:
+    """Silence the loggers of these names, and yield a list that receives their warnings and errors."""
+    messages = []
+
+    def divert(record: logging.LogRecord) -> bool:
+        messages.append(record.getMessage())
+        return False
+
+    with ExitStack() as undo:
+        for logger in map(logging.getLogger, loggers):
+            undo.callback(logger.setLevel, logger.level)
+            undo.callback(logger.removeFilter, divert)
+            logger.setLevel(logging.WARNING)
+            logger.addFilter(divert)
+        yield messages
+
+
+def _not_loaded(fsm: FSM, action: str, error: Exception) -> CodeReport:
+    report = CodeReport(failures=[f"cannot {action}: {_cause(error)}"])
+    report.add(dispatch.differences(fsm))
+    return report
+
+
+def _report_coverage(fsm: FSM, report: CodeReport) -> None:
+    """Say what the comparison with the manifest has covered, and warn of the rest."""
+    owner = dispatch._unwrap(fsm)
+    if not is_machine(owner) or (manifest := manifest_of(owner)) is None:
+        text = (
+            "the state has no manifest, so the commands were not compared with those of the running release. A "
+            f"Server records one for a Replicated or SqliteFSM class, from cluster version {MANIFESTS}"
+        )
+        report.add([Difference("manifest", text, Severity.ADVICE)])
+        return
+    schema = holder_of(owner).__pyraft_schema__
+    report.checked.append(f"compared the class with the manifest of class version {schema.version}")
+    known = {term[1] for term in manifest.active if term[0] == "command"}
+    for name in sorted(known & {method.__name__ for method in schema.commands}):
+        if name not in schema.sources or name not in manifest.sources:
+            reason = "the members have not recorded it" if name in schema.sources else "no file contains it"
+            text = f"the source of {name!r} was not compared, because {reason}"
+            report.add([Difference(name, text, Severity.ADVICE)])
+
+
+def _try_migration(fsm: FSM, report: CodeReport) -> None:
+    current, latest = dispatch.class_versions(fsm)
+    if current < latest:
+        try:
+            report.add(dispatch.try_migration(fsm, latest))
+            report.checked.append(f"migrated a copy from class version {current} to {latest}")
+        except Exception as error:
+            report.failures.append(
+                f"cannot migrate from class version {current} to {latest}: {_cause(error)}"
+            )
 
 
 def _has_sessions(state: StoppedServer) -> bool:
@@ -104,15 +226,11 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
         ).position
     else:
         check_not_on_disk(state.hard_state, fsm)
-        start = restore_newest(state.snapshots, fsm, id, store)
+        if strict and state.newest is not None and snapshot_position(state.newest) == entries.snapshot:
+            _restore(state.snapshots, fsm, start := state.newest)
+        else:
+            start = restore_newest(state.snapshots, fsm, id, store)
         if start is not None and start.index < entries.snapshot.index:
-            if strict and state.newest is not None:
-                try:  # Repeat the failure, whose cause has only been logged.
-                    with state.snapshots.open(state.newest.id)[1] as source:
-                        fsm.restore(source)
-                except Exception as error:
-                    raise ConfigError(f"FSM.restore rejects the newest snapshot: {_cause(error)}") from error
-                raise ConfigError(f"the newest snapshot, at entry {state.newest.index}, is unusable")
             entries = NodeLog(store, snapshot_position(start), start.lineage)
     runner = FsmRunner(runtime, id, fsm, entries, lambda: None, lambda *_: None, start, disk)
     record = RecordFile(str(store.directory))
@@ -131,10 +249,12 @@ def _copy_state(source: Path, opened: ExitStack) -> str:
         for folder, _, _ in os.walk(copy):
             os.chmod(folder, 0o700)
     except OSError as error:
-        raise ExitError(
-            NEGATIVE, printable(f"cannot copy {source}: {error}. Set TMPDIR to a disk with room")
-        ) from error
+        raise _cannot_copy(source, error) from error
     return copy
+
+
+def _cannot_copy(source: Path, error: OSError) -> ExitError:
+    return ExitError(NEGATIVE, printable(f"cannot copy {source}: {error}. Set TMPDIR to a disk with room"))
 
 
 def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None:
@@ -144,8 +264,12 @@ def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None
         try:
             runner.apply_up_to(entry.index)  # A batch would hide the entry at which a state on disk fails.
         except RaftError as error:
-            report.difference = f"stops at entry {entry.index} ({describe_entry(entry)}): {_cause(error)}"
+            report.failures.append(f"stops at entry {entry.index} ({describe_entry(entry)}): {_cause(error)}")
             break
+        report.replayed_commands += _is_own_command(entry)
+    report.checked.append(
+        f"replayed {report.replayed_commands} command{'s' * (report.replayed_commands != 1)}"
+    )
     compared = min(runner.replay.end, runner.applied_index)
     runner.replay.skip_to(
         last
@@ -154,15 +278,13 @@ def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None
     if changed is not None and changed[0] < first:
         report.checked.append(f"an earlier replay changed entry {changed[0]}, which is no longer replayed")
     # An earlier run's report remains until a replay is complete, so it says nothing about one that stopped.
-    elif changed is not None and (report.difference is None or changed != reported):
+    elif changed is not None and (not report.failures or changed != reported):
         name = describe_entry(state.store.get_log(changed[0]))
-        report.difference = (
-            f"replays differently: entry {changed[0]} ({name}) had another outcome in the original run"
+        report.failures.insert(
+            0, f"replays differently: entry {changed[0]} ({name}) had another outcome in the original run"
         )
-    if report.difference is not None:
+    if report.failures:
         return
-    if first > last:
-        report.checked.append("no entries remain to replay, so no command was run")
     if first <= compared:
         report.checked.append(
             f"replayed entries {first} to {compared} with the same outcomes as the original run"
@@ -171,6 +293,14 @@ def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None
         report.checked.append(
             f"replayed entries {rest} to {last}, which could not be compared: there is no record of their outcomes"
         )
+
+
+def _is_own_command(entry: Log) -> bool:
+    """Return whether ``entry`` is for the state machine, rather than for its sessions or the store beside it."""
+    with suppress(ConfigError):
+        if entry.type is LogType.COMMAND:
+            return not entry.extensions.startswith(MARK) or type(read_extension(entry)) is Do
+    return False
 
 
 def _cause(error: Exception) -> str:

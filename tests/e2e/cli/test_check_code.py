@@ -1,8 +1,10 @@
-"""Tests of ``pyraft check --fsm``, which loads a stopped server's directory with new code."""
+"""Tests of ``pyraft check --fsm``, which loads a stopped server's directory or a backup with new code."""
 
 import json
 import shutil
 import sys
+import tracemalloc
+from dataclasses import dataclass
 
 import pytest
 
@@ -10,7 +12,8 @@ from pyraft import Raft, Replicated, command
 from pyraft.server import Server
 from pyraft.store import SqliteFSM
 from pyraft.store.calls import encode_call
-from tests.support.clusters import WAIT_TIMEOUT, config
+from pyraft.store.domain.machine import manifest_of
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.offline_commands import directory_state, pyraft
 from tests.support.ports import free_addresses
 
@@ -113,6 +116,53 @@ class UniqueTable(Table, version=2, previous=Table):
         self.db.execute("CREATE UNIQUE INDEX once ON orders (units)")
 
 
+class EditedTable(Table):
+    schema = "CREATE TABLE orders (units INTEGER, note TEXT); CREATE INDEX by_units ON orders (units)"
+
+    @command
+    def place(self, units: int) -> None:
+        self.db.execute("INSERT INTO orders (units) VALUES (?)", (units,))
+
+
+class LargeTable(SqliteFSM):
+    schema = "CREATE TABLE orders (units)"
+
+    @command
+    def place(self, units: int) -> None:
+        self.db.executemany("INSERT INTO orders VALUES (zeroblob(?))", [(units * 10_000,)] * 200)
+
+
+class Refactored(Shop):
+    @command
+    def place(self, units):
+        self.total = self.total + units
+        return self.total
+
+
+class Discards(Renamed, version=2, previous=Shop):
+    def migrate(self, old):
+        pass
+
+
+def without_source():
+    scope = {}
+    exec("def place(self, units): ...", scope)
+    return type("Compiled", (Shop,), {"place": command(scope["place"])})()
+
+
+@dataclass
+class Note:
+    text: str
+
+
+def undeclared():
+    class Undeclared(Shop):
+        def note(self):
+            return Note("")
+
+    return Undeclared()
+
+
 def options():
     (address,) = free_addresses(1)
     return {"id": "n1", "address": address, "bootstrap": {"n1": address}, "config": config()}
@@ -158,27 +208,28 @@ def check(capsys, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "code", "texts"),
     [
-        ("Shop", 0, ["restored the snapshot", "same outcomes"]),
+        ("Shop", 0, ["restored the snapshot", "replayed 3 commands", "same outcomes"]),
         ("Migrates", 0, ["from class version 1 to 2"]),
         ("Extended", 0, ["same outcomes"]),
         ("Lazy", 0, ["same outcomes"]),
         ("Retyped", 0, ["same outcomes"]),
         ("RenamedByMigration", 0, ["from class version 1 to 2"]),
-        ("Renamed", 5, ["hides stored data", "['total'], and adds ['units']", "migrate()"]),
+        ("Renamed", 5, ["hides stored data", "'total'", "adds ['units']", "migrate()"]),
         ("Limited", 5, ["replays differently", "place(80)"]),
         ("StopsLater", 5, ["replays differently", "place(5)"]),
         ("Removed", 5, ["stops at entry", "place(5)"]),
         ("Unreadable", 5, ["cannot restore the snapshot: KeyError"]),
-        ("ReadsOnlyOld", 5, ["rejects the newest snapshot: AssertionError"]),
+        ("ReadsOnlyOld", 5, ["cannot restore the snapshot: AssertionError"]),
         ("FailsToMigrate", 5, ["cannot migrate", "total is 95"]),
     ],
 )
-def test_report_has_the_steps_and_the_first_difference(folder, check, name, code, texts):
+def test_report_has_the_steps_and_the_differences(folder, check, name, code, texts):
     result, report = check(folder, name, code=code), json.loads(check(folder, name, "--json", code=code).out)
 
     for text in texts:
         assert text in result.out
-        assert text in str(report["difference" if code else "checked"])
+        assert text in str([each["text"] for each in report["findings"]] if code else report["checked"])
+    assert report["difference"] == (report["findings"][0]["text"] if code else None)
 
 
 def test_replay_without_a_record_is_not_called_equal(folder, check, tmp_path):
@@ -190,10 +241,12 @@ def test_replay_without_a_record_is_not_called_equal(folder, check, tmp_path):
     assert "same outcomes" not in report
 
 
-def test_bad_class_or_a_file_is_a_usage_error(folder, check, capsys):
+def test_bad_class_or_a_missing_one_is_a_usage_error(folder, check, capsys):
     for name in ("", "Missing", "options"):
         assert "--fsm" in check(folder, name, code=2).err
-    assert "not a backup" in pyraft(capsys, "check", __file__, "--fsm", f"{__name__}:Shop", code=2).err
+    for flag in ("--strict", "--accept=place"):
+        assert "--fsm" in pyraft(capsys, "check", folder, flag, code=2).err
+    assert "not a pyraft backup" in check(__file__, "Shop", code=5).err
 
 
 def test_state_on_disk_is_opened_in_a_copy(tmp_path, check):
@@ -207,3 +260,107 @@ def test_state_on_disk_is_opened_in_a_copy(tmp_path, check):
     assert ("migrated a copy" in result.out, "snapshot:" in result.out) == (True, False)
     assert "UNIQUE constraint" in check(tmp_path, "UniqueTable", code=5).out
     assert "keeps its state on disk" in check(tmp_path, "Shop", code=5).out
+
+
+def run_release(path, kind, backup=None, store=False):
+    """Apply two commands, and leave them in the log unless there is a backup."""
+    with Server(path, fsm=(fsm := kind()), store=store, clients="127.0.0.1:0", **options()) as server:
+        with server.client() as client:
+            if store:
+                client.put("key", b"value").result()
+            for _ in range(2):
+                client.call(kind.place, 5).result()
+        eventually(
+            lambda: manifest_of(fsm) and manifest_of(fsm).sources == kind.__pyraft_schema__.sources,
+            "the manifest describes this release",
+        )
+        if backup:
+            server.raft.backup(backup).result(WAIT_TIMEOUT)
+        server.raft.shutdown().result()
+    return backup or path
+
+
+def findings(result):
+    return sorted(f"{each['status']} {each['name']}" for each in json.loads(result.out)["findings"])
+
+
+@pytest.fixture(scope="module", params=[False, True], ids=["alone", "with-store"])
+def backups(request, tmp_path_factory):
+    paths = {kind: tmp_path_factory.mktemp("backup") for kind in (Shop, Table)}
+    return {
+        kind: run_release(path / "data", kind, path / "file", request.param) for kind, path in paths.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "expected"),
+    [
+        (Shop, "Shop --strict", []),
+        (Shop, "Migrates --strict", []),
+        (Shop, "Limited", ["warning place"]),
+        (Shop, "Limited --strict", ["failed place"]),
+        (Shop, "Limited --strict --accept place --accept stale", ["accepted place"]),
+        (Shop, "Removed", ["failed place", "warning total"]),
+        (Shop, "Renamed --accept total --accept place", ["accepted place", "failed None"]),
+        (Shop, "Discards --strict", ["failed total"]),
+        (Shop, "FailsToMigrate --accept migrate", ["failed None"]),
+        (Shop, "without_source --strict", ["failed place"]),
+        (Shop, "undeclared --strict", ["failed types"]),
+        (Shop, "Table", ["failed None"]),
+        (Table, "Shop", ["failed None"]),
+        (Table, "Table --strict", []),
+        (Table, "WiderTable --strict", []),
+        (Table, "UniqueTable", ["failed None"]),
+        (
+            Table,
+            "EditedTable --accept orders",
+            ["accepted orders", "failed by_units", "warning place", "warning schema"],
+        ),
+    ],
+)
+def test_backup_gets_every_finding_once(backups, check, caplog, kind, arguments, expected):
+    result = check(backups[kind], *arguments.split(), "--json", code=5 if "failed" in str(expected) else 0)
+
+    assert findings(result) == expected
+    assert (result.err, caplog.text) == ("", "")
+
+
+@pytest.mark.slow
+def test_newest_manifest_counts_even_if_it_is_only_in_the_log(tmp_path, check):
+    path = run_release(tmp_path / "data", Shop, store=True)
+
+    report = check(path, "Refactored", "--strict", "--accept", "stale", code=5).out
+    for text in ("replayed 2 commands", "[--accept place]", "--accept stale matches nothing"):
+        assert text in report
+
+    run_release(path, Shop, tmp_path / "backup", store=True)
+    run_release(path, Refactored, store=True)
+    assert findings(check(path, "Refactored", "--strict", "--json")) == []
+
+
+def test_changed_replay_cannot_be_accepted(folder, check):
+    assert "FAILED: replays differently" in check(folder, "Limited", "--accept", "place", code=5).out
+
+
+@pytest.mark.parametrize("kind", [Shop, Table])
+def test_state_without_a_manifest_fails_a_strict_check(tmp_path, check, kind):
+    with Raft.open(tmp_path / "data", fsm=kind(), **options()) as raft:
+        raft.wait_for_leader(timeout=WAIT_TIMEOUT)
+        raft.apply(encode_call(kind.place, 1)).result(WAIT_TIMEOUT)
+        raft.backup(tmp_path / "backup").result(WAIT_TIMEOUT)
+
+    for path in (tmp_path / "data", tmp_path / "backup"):
+        assert findings(check(path, kind.__name__, "--strict", "--json", code=5)) == ["failed manifest"]
+        check(path, kind.__name__, "--strict", "--accept", "manifest")
+
+
+@pytest.mark.slow
+def test_backup_of_a_database_is_not_read_into_memory(tmp_path, check):
+    backup = run_release(tmp_path / "data", LargeTable, tmp_path / "backup", store=True)
+    check(backup, "LargeTable")  # This imports the modules.
+    tracemalloc.start()
+    try:
+        check(backup, "LargeTable")
+        assert tracemalloc.get_traced_memory()[1] < backup.stat().st_size / 3
+    finally:
+        tracemalloc.stop()

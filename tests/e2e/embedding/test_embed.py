@@ -452,3 +452,54 @@ def test_rollback_after_a_migration_names_the_versions(machine, tmp_path, monkey
     source.write_text(first)
     with pytest.raises(ConfigError, match=r"class version 2, but this server runs version 1.*keeps running"):
         machine.embed(fsm=counter)
+
+
+SQLITE_STATE = """
+from pyraft import command
+from pyraft.store import SqliteFSM
+
+class Counter(SqliteFSM):
+    schema = "CREATE TABLE amounts (amount)"
+
+    @command
+    def add(self, amount):
+        self.db.execute("INSERT INTO amounts (amount) VALUES (?)", (amount,))
+        return self.db.execute("SELECT sum(amount) FROM amounts").fetchone()[0]
+"""
+
+
+@pytest.mark.parametrize("kind", ["memory", "custom_stores", "sqlite"])
+def test_reload_serves_and_reports_a_difference_unless_it_hides_data(machine, tmp_path, monkeypatch, kind):
+    source, options = tmp_path / f"{kind}_state.py", {}
+    if kind == "sqlite":
+        working = SQLITE_STATE
+        rejected, reason = (
+            working.replace("(SqliteFSM)", "(SqliteFSM, version=2, previous=None)"),
+            "version 1",
+        )
+        reported, problem = working.replace('(amount)"', '(amount, note)"'), "schema has changed"
+    else:
+        working = STATE.format(version="1")
+        rejected, reason = working.replace("self.", "self.new_"), "hides stored data"
+        reported, problem = working + "\n    def migrate(self, old):\n        pass\n", "no class version"
+    if kind == "custom_stores":
+        options = dict.fromkeys(["log_store", "stable_store"], "pyraft.logstore:LMDBStore")
+        options["snapshot_store"] = "pyraft.snapshots:FileSnapshotStore"
+    source.write_text(working)
+    monkeypatch.syspath_prepend(tmp_path)
+    counter = importlib.import_module(source.stem).Counter
+    client = machine.embed(fsm=counter, **options)
+    client.call(counter.add, 5).result()
+    member = pid_of(machine.directory, "member")
+
+    source.write_text(rejected)
+    with pytest.raises(
+        (ConfigError, NodeFailedError), match=f"{reason}.*keeps running with its previous code"
+    ):
+        machine.embed(fsm=counter, **options)
+    assert (client.call(counter.add, 1).result(), pid_of(machine.directory, "member")) == (6, member)
+
+    source.write_text(reported)
+    assert machine.embed(fsm=counter, **options).call(counter.add, 1).result() == 7
+    assert problem in cli(machine.directory, "status", "--json").stdout
+    assert problem in (machine.directory / "member.log").read_text()
