@@ -29,6 +29,7 @@ from .calls import is_typed
 from .codec import command_error, is_applying, pack_answer, pack_refusal
 from .domain.machine import adopt_manifests, check_data_is_visible, find_hook
 from .domain.manifest import checksum
+from .domain.validated_defaults import decode_at
 from .extensions import (
     _NO_SESSION,
     MARK,
@@ -228,7 +229,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """Replace the sessions and the inner state. A snapshot taken without sessions leaves none open."""
         self._epoch += 1
         table, rest = read(source, self._store is not None, type(self._table), self._restore_side_store)
-        self.fsm.restore(rest)
+        decode_at(table.version, self.fsm.restore, rest)
         self._replace_table(table)
         self._journal = self._new_journal()  # A restore leaves the metadata empty.
         check_data_is_visible(self.fsm)

@@ -52,6 +52,9 @@ NESTED_UNDO = 5
 MANIFESTS = 5
 """The version from which the state records which calls of a ``Replicated`` or ``SqliteFSM`` the members can run."""
 
+VALIDATED_DEFAULTS = 5
+"""The version from which a missing pydantic field with ``validate_default`` gets the converted default."""
+
 MAX_VERSION = 5
 """The highest cluster version that this code supports."""
 

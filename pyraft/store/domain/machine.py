@@ -51,6 +51,7 @@ from .fit import (
 )
 from .manifest import Manifest, Term, is_default, missing_terms, unpack_manifests
 from .schema import Schema, Types
+from .validated_defaults import decode_at
 from .values import TypeTable, UnknownTypeError
 
 _log = logging.getLogger(__name__)
@@ -561,7 +562,7 @@ def _run_command(owner: Machine, holder: Machine, call: Call, log: Log) -> Any:
         _check_manifest(manifest, version, call, log)
         call = _without_defaults(call, spec, manifest)
     try:
-        arguments = _arguments(holder, call)
+        arguments = decode_at(owner._replicated.cluster_version, partial(_arguments, holder), call)
     except UnknownTypeError as error:
         raise _cannot_run(owner, call, f"cannot apply {call.name[:200]!r}: {error}. {TYPE_ADVICE}") from None
     except ValueError:

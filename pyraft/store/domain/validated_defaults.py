@@ -4,13 +4,28 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from copy import deepcopy
 from functools import lru_cache
 from typing import Any
 
+from ..versions import VALIDATED_DEFAULTS
+
 _log = logging.getLogger(__name__)
+
+is_validating = ContextVar("is_validating", default=True)
+"""Whether decoding converts the default of a missing field."""
+
+
+def decode_at(cluster_version: int, decode: Callable[[Any], Any], source: Any) -> Any:
+    """Call ``decode(source)``, with missing fields filled in as every member of that cluster version does."""
+    token = is_validating.set(cluster_version >= VALIDATED_DEFAULTS)
+    try:
+        return decode(source)
+    finally:
+        is_validating.reset(token)
 
 
 def validated_default(kind: type, name: str, default: Any, others: Mapping[str, Any]) -> Any:

@@ -34,7 +34,7 @@ import msgpack
 from ...runtime.introspection import names_nothing, signature
 from ..codec import pack, unpack
 from ..limits import check_limits
-from .validated_defaults import validated_default
+from .validated_defaults import is_validating, validated_default
 
 T = TypeVar("T")
 
@@ -722,7 +722,7 @@ class _Decoder:
             or name in (_EXTRA, _PRIVATE, _UNSET)
             or not (self._is_result or position in marks)
         }
-        return _build_record(kind, names, (yield from _each_value(kept)))
+        return _build_record(kind, names, (yield from _each_value(kept)), is_validating.get())
 
     def _complete(self, collection: Any, content: Any) -> Any:
         if self._is_result and len(collection) < len(content):

@@ -3,6 +3,7 @@
 from datetime import date
 from decimal import Decimal
 from enum import Enum
+from io import BytesIO
 from typing import Annotated
 from uuid import uuid4
 
@@ -10,8 +11,11 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, field_validator, model_validator
 from pydantic.dataclasses import dataclass
 
+from pyraft import Log, Replicated, Sessions, command
+from pyraft.store import encode_call
 from pyraft.store.codec import pack
 from pyraft.store.domain.values import TypeTable
+from pyraft.store.versions import raise_version
 
 STORED = {"$Order": {"id": 1}}
 
@@ -111,3 +115,26 @@ def test_results_and_digests_keep_the_form_that_older_members_compare():
     assert types.encode(Order(id=1), "digest") == {
         "$Order": {"id": 1, "price": {"$Price": price | {"(unset)": ["amount"]}}, "(unset)": ["price"]}
     }
+
+
+@pytest.mark.parametrize(("version", "expected"), [(4, int), (5, float)])
+def test_cluster_version_decides_for_calls_and_snapshots(version, expected):
+    class New(Old, validate_default=True):
+        weight: float = 1
+
+    def release(order):
+        class Shop(Replicated, types={"Order": order}):
+            @command
+            def place(self, order):
+                self.order = order
+
+        return Sessions(Shop())
+
+    old, replayed, restored, snapshot = release(Old), release(New), release(New), BytesIO()
+    for fsm in old, replayed:
+        fsm.apply(Log(1, extensions=raise_version(version)))
+        fsm.apply(Log(2, data=encode_call(type(old.fsm).place, Old(id=1))))
+    old.snapshot().persist(snapshot)
+    restored.restore(BytesIO(snapshot.getvalue()))
+
+    assert type(replayed.fsm.order.weight) is type(restored.fsm.order.weight) is expected
