@@ -445,3 +445,10 @@ class StreamableSnapshot(FSMSnapshot):
 def stream_of(state: FSMSnapshot | bytes) -> SnapshotStream | None:
     """Return ``state`` as a stream, or None if it can only be persisted. This function is internal."""
     return state.stream() if isinstance(state, StreamableSnapshot) else None
+
+
+class UpdateNeededError(Exception):
+    """The log or the state contains something that this server's version of the class cannot apply.
+
+    This class is internal. Its message gives the cause and the remedy, so the core adds no advice of its own.
+    """

@@ -1042,6 +1042,8 @@ class Raft(Generic[_FSM_co]):
         meta: SnapshotMeta | str | os.PathLike[str] | BinaryIO,
         reader: BinaryIO | None = None,
         timeout: float | None = None,
+        *,
+        class_version: int | None = None,
     ) -> RaftFuture[None]:
         """Replace the state of the entire cluster with a backup, or import an SQLite database.
 
@@ -1065,6 +1067,8 @@ class Raft(Generic[_FSM_co]):
             reader: The snapshot data, if ``meta`` is a ``SnapshotMeta``. It is read on the snapshot thread,
                 and the caller closes it afterward.
             timeout: Seconds allowed for reading the snapshot.
+            class_version: The class version that the tables and values of an imported database belong to. It
+                is required if the ``SqliteFSM`` has several versions, unless pyraft wrote the file.
 
         Returns:
             A future that resolves once a quorum has the snapshot.
@@ -1086,11 +1090,15 @@ class Raft(Generic[_FSM_co]):
         """
         self._check_usable()
         future: IndexFuture[None] = IndexFuture(self._runtime)
+        if class_version is not None and (type(class_version) is not int or class_version < 1):
+            raise ConfigError(f"class_version must be a positive integer, got {class_version!r:.80}")
         request = _build_restore_request(meta, reader, future, self._runtime.deadline(timeout))
         if self._state.role is not RaftState.LEADER:
             future.try_set_exception(self._rejection_error())
         else:
-            self._node.snapshotter.restore(_allow_import(request, self._fsm, self._node.context.fsm.disk))
+            self._node.snapshotter.restore(
+                _allow_import(request, self._fsm, self._node.context.fsm.disk, class_version)
+            )
         return future
 
     # Waiting
@@ -1608,7 +1616,9 @@ def _build_restore_request(
     return UserRestoreRequest(meta, reader, future, deadline)
 
 
-def _allow_import(request: UserRestoreRequest, fsm: FSM, disk: DiskFsm | None) -> UserRestoreRequest:
+def _allow_import(
+    request: UserRestoreRequest, fsm: FSM, disk: DiskFsm | None, class_version: int | None
+) -> UserRestoreRequest:
     if (rewriter := capabilities_of(fsm).backup_rewriter) is not None:
         request = replace(request, is_partial=rewriter.is_partial)
     try:
@@ -1616,7 +1626,9 @@ def _allow_import(request: UserRestoreRequest, fsm: FSM, disk: DiskFsm | None) -
     except ImportError:  # Python can be built without sqlite3, and must still restore backups.
         return request
     directory, has_meta = None if disk is None else disk.directory, request.meta is not None
-    return replace(request, open_database=partial(open_database, fsm, directory, request.source, has_meta))
+    return replace(
+        request, open_database=partial(open_database, fsm, directory, request.source, has_meta, class_version)
+    )
 
 
 def _check_change(change: MembershipChange) -> None:

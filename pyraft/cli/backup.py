@@ -68,6 +68,8 @@ def restore(options: Namespace) -> int:
     copy_database = _database_copier(options.file)
     if copy_database is None:
         meta = _verify_file(options.file)
+        if options.class_version is not None:
+            raise ExitError(USAGE, "a backup records its own class version; omit --class-version")
         summary = f"is intact: {_describe(meta)}.\nThe restore replaces all data"
     else:
         meta = None
@@ -86,6 +88,10 @@ def restore(options: Namespace) -> int:
         "Replace the data?",
     )
 
+    target = "/v1/backup?forward=true"
+    if options.class_version is not None:
+        target += f"&class_version={options.class_version}"
+
     @contextmanager
     def open_backup() -> Iterator[BinaryIO]:
         file.seek(0)
@@ -94,9 +100,7 @@ def restore(options: Namespace) -> int:
 
     with open(options.file, "rb") if copy_database is None else copy_database() as file:
         size = os.fstat(file.fileno()).st_size
-        response = client.upload_to_leader(
-            cluster, endpoint, "/v1/backup?forward=true", open_backup, size, _IDLE_TIMEOUT
-        )
+        response = client.upload_to_leader(cluster, endpoint, target, open_backup, size, _IDLE_TIMEOUT)
     if response.status >= 300:
         raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
     if options.json:

@@ -124,13 +124,9 @@ def make_parser() -> argparse.ArgumentParser:
         return command
 
     _add_serving(commands)
-    add(
-        "status",
-        "members:status",
-        "show the state of each member; exit with 1 if the cluster cannot accept writes or a member is "
-        "stalled, or 5 if members have diverged",
-    )
+    _add_status(add)
     _add_verify(commands)
+    _add_migrate(commands)
     _add_keys(add)
     _add_export(add)
     _add_lock(add)
@@ -263,13 +259,18 @@ def _add_serving(commands: Any) -> None:
         "has this flag",
     )
     serve.add_argument(
+        "--hold-migrations",
+        action="store_true",
+        help="keep the state's class version until `pyraft migrate`, so that the previous release can return",
+    )
+    serve.add_argument(
         "--tokens",
         type=_path,
         metavar="FILE",
         help="require a token or certificate listed in this file, which has lines of the form NAME RIGHTS "
         "SHA256",
     )
-    serve.add_argument(
+    host = serve.add_argument(
         "--host",
         action="append",
         default=[],
@@ -309,9 +310,9 @@ def _add_serving(commands: Any) -> None:
         help="exit with 5 if this server's state differs from the majority's and the cluster keeps its "
         "quorum without it",
     )
-    # These abbreviations predate --leader-priority and --standby.
+    # These abbreviations predate --leader-priority, --standby and --hold-migrations.
     serve._option_string_actions.update(
-        {"--le": lease_reads, "--lea": lease_reads, "--st": stop_on_divergence}
+        {"--le": lease_reads, "--lea": lease_reads, "--st": stop_on_divergence, "--ho": host}
     )
     serve.add_argument(
         "--set",
@@ -358,6 +359,36 @@ def _add_serving(commands: Any) -> None:
         "--members-port", type=int, default=7000, help="member port of the first server (default: 7000)"
     )
     dev.set_defaults(run="dev:dev")
+
+
+def _add_status(add: _Add) -> None:
+    status = add(
+        "status",
+        "members:status",
+        "show the state of each member; exit with 1 if the cluster cannot accept writes or a member is "
+        "stalled, or 5 if members have diverged",
+    )
+    status.add_argument(
+        "--strict",
+        action="store_true",
+        help="also exit with 1 unless every member is up, has caught up and reports no problem",
+    )
+    # This abbreviation predates --strict.
+    status._option_string_actions["--s"] = status._option_string_actions["--servers"]
+
+
+def _add_migrate(commands: Any) -> None:
+    help = (
+        "migrate the state to the members' newest class version, even if migrations are held; exit with 1 if "
+        "a member is down or lacks that version, or the migration fails"
+    )
+    commands.add_parser(
+        "migrate",
+        help=help,
+        description=help,
+        epilog=_EXIT_CODES_HELP,
+        parents=[_client_options(300.0, "300", _MAX_LONG_TIMEOUT)],
+    ).set_defaults(run="members:migrate")
 
 
 def _add_verify(commands: Any) -> None:
@@ -610,6 +641,12 @@ def _add_backups(add: _Add) -> None:
         type=_path,
         metavar="FILE",
         help="file written by pyraft backup, or an SQLite database to import",
+    )
+    restore.add_argument(
+        "--class-version",
+        type=_revision,
+        metavar="N",
+        help="class version that the tables of an SQLite database belong to; required if the class has several",
     )
     restore.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
 

@@ -1,9 +1,10 @@
-"""The ``status``, ``verify`` and ``members`` commands."""
+"""The ``status``, ``verify``, ``migrate`` and ``members`` commands."""
 
 from __future__ import annotations
 
 import json
 import sys
+import time
 from argparse import Namespace
 from functools import partial
 from typing import Any
@@ -22,16 +23,21 @@ reason.
 """
 _SET_SECONDS = 60.0
 """The default timeout for ``members set``."""
+_MAX_LAG_SECONDS = 2.0
+"""How far a member may trail the leader's log and still count as caught up."""
+_POLL_SECONDS = 0.2
+_STATUS_SECONDS = 10.0
 
 
 def status(options: Namespace) -> int:
     """Print a row for each member, and any warnings on stderr.
 
     Exit with 1 if there is no leader, otherwise with 5 if members have diverged or report a changed replay,
-    and otherwise with 1 if a member is stalled.
+    and otherwise with 1 if a member is stalled or ``--strict`` is not satisfied.
     """
     try:
-        cluster = ClusterClient(options).get_json("/v1/status")
+        client = ClusterClient(options)
+        cluster = _strict_status(client) if options.strict else client.get_json("/v1/status")
     except ExitError as error:
         if error.code != NOT_APPLIED:
             raise
@@ -47,9 +53,42 @@ def status(options: Namespace) -> int:
     for member in cluster["members"]:
         for warning in member.get("warnings", ()):
             print_safely(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
+    for reason in cluster.get("not_ready", ()):
+        print_safely(printable(f"pyraft: not ready: {reason}"), sys.stderr)
     if (cluster.get("diverged") or cluster.get("changed_replay")) and cluster["leader"] is not None:
         return CORRUPT
-    return SUCCESS if cluster["healthy"] else NEGATIVE
+    return SUCCESS if cluster["healthy"] and not cluster.get("not_ready") else NEGATIVE
+
+
+def _strict_status(client: ClusterClient) -> dict[str, Any]:
+    """Return the status, with the reasons why a rollout must not continue in ``not_ready``.
+
+    Under load, every member trails the leader's log at any one moment. Each must therefore reach a fixed index
+    soon. That is the leader's last index, because a new leader does not know the commit index yet.
+    """
+    cluster = client.get_json("/v1/status")
+    deadline = time.monotonic() + _MAX_LAG_SECONDS
+    leader = [member for member in cluster["members"] if member["id"] == cluster["leader"]]
+    index = max((member.get("last_index", 0) for member in leader), default=0)
+    while time.monotonic() < deadline and any(
+        m.get("applied_index", index) < index for m in cluster["members"]
+    ):
+        time.sleep(_POLL_SECONDS)
+        cluster = client.get_json("/v1/status")
+    reasons = [] if cluster["healthy"] else [cluster.get("headline", "the cluster has no leader")]
+    for member in cluster["members"]:
+        id = member["id"]
+        if not member["answers"]:
+            reasons.append(f"{id} does not report its status: {member.get('error')}")
+        elif member["applied_index"] < index:
+            reasons.append(
+                f"{id} has not caught up: it has applied entry {member['applied_index']} of {index}"
+            )
+        elif cluster["leader"] not in (None, member["leader"]):
+            reasons.append(f"{id} does not follow the leader {cluster['leader']}")
+        # The cluster's "wrong" would also list what is normal here: mixed versions, and lag under load.
+        reasons += [f"{id}: {text}" for text in (member.get("failure"), *member.get("problems", ())) if text]
+    return {**cluster, "not_ready": reasons}
 
 
 def _print_status(cluster: dict[str, Any]) -> None:
@@ -173,6 +212,33 @@ def verify(options: Namespace) -> int:
         raise ExitError(CORRUPT, result["problem"])
     if result["outcome"] != "equal":
         raise ExitError(NEGATIVE, "nothing was compared, because fewer than two members could take part")
+    return SUCCESS
+
+
+def migrate(options: Namespace) -> int:
+    """Run the migration that is due, if there is one, and print the state's class version."""
+    # A wrong address must not take as long to fail as a migration may take to run.
+    brief = Namespace(**vars(options) | {"timeout": min(options.timeout, _STATUS_SECONDS)})
+    cluster = ClusterClient(brief).get_json("/v1/status")
+    try:
+        result = ClusterClient(options).post_idempotent(
+            "/v1/migrate", b"", partial(_decode_object, "class_version"), is_write=True
+        )
+    except RejectedError as error:
+        if older := [m["id"] for m in cluster["members"] if m["answers"] and "holds_migrations" not in m]:
+            raise ExitError(
+                USAGE, f"{error}. The version of pyraft on {', '.join(older)} lacks this command; upgrade it"
+            ) from error
+        raise
+    before, after = cluster.get("class_version", 1), result["class_version"]
+    if options.json:
+        print_json(result)
+    elif before == after:
+        print_out(
+            f"no migration is due: the state has class version {after}, and no member reports a newer one"
+        )
+    else:
+        print_out(f"migrated the state from class version {before} to {after}")
     return SUCCESS
 
 

@@ -219,6 +219,7 @@ def _open(options: Namespace) -> Server:
         if options.fsm is None
         else create_fsm(options.fsm, ". --log-level debug shows the traceback"),
         store=options.store,
+        hold_migrations=options.hold_migrations,
         tls=_tls(options),
         rights=Rights.load(options.tokens) if options.tokens else None,
         insecure=options.insecure,

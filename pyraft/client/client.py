@@ -21,6 +21,7 @@ from ..store.domain.values import TypeTable
 from ..store.extensions import LONGEST_TTL
 from .context import ClientContext, ClientRuntime, checked_ttl
 from .http.endpoints import needs_tls, parse_endpoints, split_servers
+from .http.migration import request_migration
 from .http.transport import HttpTransport, SocketTransport
 from .reads import checked_max_age
 from .recipes.expiry import ExpiryListener
@@ -549,6 +550,31 @@ class Client:
             context.send(data, finish, deadline=deadline, any_state_machine=True)
         else:
             context.read(["query", data], 0.0, migrate_or_finish, deadline)
+        return future
+
+    def migrate(self, *, timeout: Duration = 300.0) -> RaftFuture[int]:
+        """Migrate the state to the members' newest class version, and return a future of the state's version.
+
+        The migration runs even if members have ``hold_migrations``, and the previous release cannot run
+        afterward. If no migration is due, nothing changes, so the call is safe to repeat. It needs the
+        ``admin`` right, and is not ordered with this client's commands.
+
+        Args:
+            timeout: Seconds to wait. It replaces the client's timeout, which a migration may outlast.
+
+        Raises:
+            CommandFailedError: Through the future, with the kind ``ClassVersionTooLow``, if a member is down or
+                lacks the new class, or ``migrate`` raises. The state is unchanged.
+            UnsupportedProtocolError: Through the future, if the servers' version of pyraft is too old.
+            OutcomeUnknownError: Through the future, after the timeout. The migration may still complete.
+        """
+        context = self._context
+        context.check_usable()
+        deadline = context.deadline(context.allow_timeout(timeout))
+        future = context.new_future("migrate")
+        run = partial(future.run_step, lambda: future.finish(request_migration(context, deadline)))
+        context.runtime.spawn("pyraft-client-migrate", run)
+        context.register_operation(future)
         return future
 
     def _send(

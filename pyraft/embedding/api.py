@@ -62,6 +62,7 @@ def embed(
     stable_store: str | Callable[[str], StableStore] | None = None,
     snapshot_store: str | Callable[[str], SnapshotStore] | None = None,
     transport: str | Callable[[str], Transport] | None = None,
+    hold_migrations: bool = False,
 ) -> Client:
     """Start this machine's member unless it is running, and return a client that is connected to it.
 
@@ -89,7 +90,7 @@ def embed(
             clients. An address other than loopback requires ``tls``, ``rights`` or ``insecure``.
         tls: Certificates for the member port and for ``clients``.
         rights, insecure, hosts: As for ``pyraft.server.Server``. They apply to ``clients``, not to the socket.
-        config, verify_interval: As for ``pyraft.server.Server``.
+        config, verify_interval, hold_migrations: As for ``pyraft.server.Server``.
         ttl, timeout: As for ``Client``.
         linger: Seconds that the member keeps running after its last client was closed or has exited.
         start_timeout: Seconds to wait for the member to start.
@@ -107,10 +108,13 @@ def embed(
     """
     check_unix()
     check_directory_path(directory)
-    if type(store) is not bool:
-        raise ConfigError(f"store must be True or False, got {store!r:.80}")
+    for name, flag in (("store", store), ("hold_migrations", hold_migrations)):
+        if type(flag) is not bool:
+            raise ConfigError(f"{name} must be True or False, got {flag!r:.80}")
     path = os.path.realpath(directory)
     server = _member_addresses(id, members, address, advertise, join)
+    if hold_migrations:  # The default is omitted, because the member may run a pyraft without this argument.
+        server["hold_migrations"] = True
     if transport is None:
         for name, listed in (members or {}).items():
             split_address(listed, f"members[{name!r}]")

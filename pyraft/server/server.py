@@ -111,6 +111,7 @@ class Server:
         stable_store: StableStore | None = None,
         snapshot_store: SnapshotStore | None = None,
         transport: Transport | None = None,
+        hold_migrations: bool = False,
     ) -> None:
         """Bind both ports and open the data directory. Nothing runs until ``start`` is called.
 
@@ -139,6 +140,9 @@ class Server:
                 of using ``bootstrap`` or ``join``. It has the effect of ``joining`` in ``Raft.open``.
             log_store, stable_store, snapshot_store: As for ``Raft.open``. The caller closes them after ``stop``.
             transport: As for ``Raft.open``. It must support ``Raft.ask``, and cannot be combined with ``tls``.
+            hold_migrations: Whether the state keeps its class version until ``pyraft migrate`` or
+                ``Client.migrate`` is used, so that the previous release can return. One member with this
+                option holds the whole cluster. By default, the first call of the new class migrates.
 
         Raises:
             ConfigError: If an argument is invalid, the ``server`` extra is not installed, or the directory
@@ -149,6 +153,9 @@ class Server:
         check_unix()
         _check_extra()
         _check_security_types(tls, rights, insecure)
+        if type(hold_migrations) is not bool:
+            raise ConfigError(f"hold_migrations must be True or False, got {hold_migrations!r:.80}")
+        self._holds_migrations = hold_migrations
         extra_hosts = checked_hosts(hosts)
         self._socket_path = unix_path(clients, "clients")
         host, port = ("localhost", 0) if self._socket_path else split_address(clients, "clients")
@@ -231,7 +238,12 @@ class Server:
         self.raft.start()
         id = self.raft.status().id
         gateway = Gateway(
-            self.raft, self.fsm, about=self._about, runtime=self._runtime, directory=self._directory
+            self.raft,
+            self.fsm,
+            about=self._about,
+            runtime=self._runtime,
+            directory=self._directory,
+            hold_migrations=self._holds_migrations,
         )
         self._app = App(self.raft, self.fsm, guard=self._guard, gateway=gateway)
         self._http = _http_server(self._app, None if self._socket_path else self._reloader.context())

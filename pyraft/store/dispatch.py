@@ -13,6 +13,7 @@ from .codec import as_query_answer, command_error, pack_refusal
 from .domain import machine
 from .domain.fit import Difference
 from .domain.machine import (
+    all_versions,
     check_call,
     class_version,
     is_machine,
@@ -99,6 +100,12 @@ def class_versions(fsm: FSM) -> tuple[int, int]:
     """Return the class version of the state and that of this server's code. Both are 1 by default."""
     inner = _unwrap(fsm)
     return (class_version(inner), inner.__pyraft_schema__.version) if is_machine(inner) else (1, 1)
+
+
+def oldest_class_version(fsm: FSM) -> int:
+    """Return the lowest class version whose state this server's code can load."""
+    inner = _unwrap(fsm)
+    return int(all_versions(inner)[-1].__pyraft_schema__.version) if is_machine(inner) else 1
 
 
 def differences(fsm: FSM) -> list[Difference]:

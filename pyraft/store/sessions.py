@@ -27,7 +27,7 @@ from ..fsm import (
 from ..log import Log
 from .calls import is_typed
 from .codec import command_error, is_applying, pack_answer, pack_refusal
-from .domain.machine import adopt_manifests, check_data_is_visible, find_hook
+from .domain.machine import adopt_manifests, check_data_is_visible, class_version, find_hook, is_machine
 from .domain.manifest import checksum
 from .domain.validated_defaults import decode_at
 from .extensions import (
@@ -279,6 +279,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         replaced_ttls, cluster_version = self.open, version
         replaced = [] if store is None else store._capture_semaphores()
         manifests = self._table.manifests  # They describe the members' code, which a restore does not change.
+        replaced_class = self._class_version()
         self.restore(source)
         table = self._table
         # The reports would count the age of the client sessions that are closed below against their last TTL.
@@ -289,7 +290,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if table.has_side_store:
             version = max(version, SIDE_STORE)
         enables_store = table.has_side_store > had_side_store
-        if self._check_upgrade is not None and (version > cluster_version or enables_store):
+        has_other_class = self._class_version() != replaced_class
+        if self._check_upgrade is not None and (
+            version > cluster_version or enables_store or has_other_class
+        ):
             self._check_upgrade(version, enables_store)
         has_other_version = table.version != version or had_side_store > table.has_side_store
         has_other_version |= table.manifests != manifests
@@ -311,6 +315,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         store._replace_semaphores(semaphores)
         return has_other_version or had_reports or bool(clients) or semaphores != restored
 
+    def _class_version(self) -> int:
+        fsm: Any = self.fsm
+        return class_version(fsm) if is_machine(fsm) else 1
+
     def is_partial(self, open_snapshot: Callable[[], BinaryIO]) -> bool:
         """Return whether there is a store beside ``fsm``, and the data is for ``fsm`` alone. Internal."""
         if self._side is None:
@@ -323,7 +331,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if self._enabled_side is None:
             return self.restore_backup(source, index)
         self._epoch += 1
+        replaced_class = self._class_version()
         self.fsm.restore(source)
+        if self._check_upgrade is not None and self._class_version() != replaced_class:
+            self._check_upgrade(self.cluster_version, False)
         if isinstance(self._table, StoredSessionTable):
             self._table.mark_uncommitted()
             self._journal = self._new_journal()

@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, cast
 
 from ...errors import REJOIN, ConfigError, CorruptStoreError, FSMFailedError, RaftShutdownError
-from ...fsm import DiskState
+from ...fsm import DiskState, UpdateNeededError
 from ...runtime.fs import disk_errors, make_directory
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta
 from ..state.checkpoint import NewerRecordError
+from .errors import code_mismatch
 
 POSITION_KEY = b"raft/position"
 _POSITION = struct.Struct(">BQQ")  # The format version, index and term. The log checksums follow.
@@ -147,6 +148,9 @@ class DiskFsm:
         except BaseException as error:  # includes SystemExit: user code must not end the thread silently
             if name == "open" and isinstance(error, KeyboardInterrupt | CorruptStoreError):
                 raise
+            if isinstance(error, UpdateNeededError):
+                self._failure = code_mismatch(f"the state in {self.directory}", error)
+                raise self._failure from error
             advice = (
                 "Fix the state machine and start the server again"
                 if isinstance(error, ConfigError)

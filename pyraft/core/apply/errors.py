@@ -14,6 +14,7 @@ from math import inf
 from typing import Any, BinaryIO, NamedTuple
 
 from ...errors import FSMFailedError, NodeFailedError, StorageError
+from ...fsm import UpdateNeededError
 from ...futures import RaftFuture
 from ...log import Log
 from ...metrics import Metrics
@@ -30,8 +31,18 @@ def describe_restore_error(error: BaseException) -> str:
     return f"{type(error).__name__}({str(error)!r})" if isinstance(error, UnicodeError) else repr(error)
 
 
+def code_mismatch(source: str, error: UpdateNeededError) -> FSMFailedError:
+    """Return the fatal error for intact data in ``source`` that needs another release of the application."""
+    return FSMFailedError(
+        f"the application's code does not fit {source}: {error}. No data was lost; see "
+        "docs/how-to/deploy-a-new-release.md"
+    )
+
+
 def restore_failure(meta: SnapshotMeta, error: BaseException) -> FSMFailedError:
     """Return the fatal error for a failed ``FSM.restore``."""
+    if isinstance(error, UpdateNeededError):
+        return code_mismatch(f"snapshot {meta.id}", error)
     return FSMFailedError(
         f"FSM.restore failed on snapshot {meta.id} (entry {meta.index}, {meta.size} bytes) with "
         f"{describe_restore_error(error)}. The server cannot run without this state, but no data was lost. "
@@ -41,6 +52,8 @@ def restore_failure(meta: SnapshotMeta, error: BaseException) -> FSMFailedError:
 
 def fsm_failure(call: str | None, log: Log, error: BaseException) -> FSMFailedError:
     """Return the fatal error for an FSM method that failed on the entry ``log``."""
+    if isinstance(error, UpdateNeededError):
+        return code_mismatch(f"entry {log.index} (term {log.term})", error)
     return FSMFailedError(
         f"FSM.{call or 'apply'} failed at entry {log.index} (term {log.term}) with {error!r}. The error may "
         "be specific to this server, so the server stopped to keep its state from diverging. Fix the cause "

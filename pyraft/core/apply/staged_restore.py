@@ -15,7 +15,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 from ...errors import FSMFailedError, RaftError, SnapshotFailedError, UnsupportedProtocolError
-from ...fsm import FSM, Capabilities, FSMSnapshot
+from ...fsm import FSM, Capabilities, FSMSnapshot, UpdateNeededError
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from .disk_fsm import read_to_end, stoppable
@@ -107,7 +107,7 @@ class StagedRestore:
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
                 f"the cluster cannot use this backup, because {raised}. Nothing was changed"
-                if isinstance(raised, UnsupportedProtocolError)
+                if isinstance(raised, UnsupportedProtocolError | UpdateNeededError)
                 else "the state machine cannot read this backup: FSM.restore failed with "
                 f"{describe_restore_error(raised)}. Nothing was changed, and the backup was not sent to "
                 "other servers. Check that it is the right file and matches this version of the application"

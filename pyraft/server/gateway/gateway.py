@@ -683,7 +683,7 @@ class Gateway:
                 return pack(None)
             case [1, "join", str(id), str(address), *_]:
                 return self._handle_join(id, address)
-            case [1, "restore" | "upload", *_] as fields if self.transfers is not None:
+            case [1, "restore" | "import" | "upload", *_] as fields if self.transfers is not None:
                 response: bytes = self.transfers.handle_rpc(self, fields)
                 return response
         raise ConfigError("this member does not recognize the request; it may be running an older version")

@@ -107,6 +107,25 @@ def changed_replays(members: Sequence[MemberReport]) -> dict[str, list[int]]:
     return {m["id"]: m["changed_replay"] for m in members if m["answers"] and m.get("changed_replay")}
 
 
+def migration_warnings(members: Sequence[MemberReport]) -> list[str]:
+    """Return a warning if a migration is held, or if every member has its class and nothing has started it."""
+    responding = [member for member in members if member["answers"]]
+    current = max((member.get("class_version", 1) for member in responding), default=1)
+    supported = [member.get("max_class_version", 1) for member in responding]
+    newest = max(supported, default=1)
+    if newest <= current:
+        return []
+    migration = f"the migration from class version {current} to {newest}"
+    is_due = supported.count(newest) == len(members)
+    advice = "Run `pyraft migrate`" + ("" if is_due else f" once every member is up and has version {newest}")
+    advice += "; after that, the previous release cannot return"
+    if holders := [display_name(member["id"]) for member in responding if member.get("holds_migrations")]:
+        return [f"{migration} is held by {_join_ids(holders)}, so calls that need it fail. {advice}"]
+    if is_due:
+        return [f"{migration} is due, and the old class runs until a call of the new one starts it. {advice}"]
+    return []
+
+
 def sqlite_warnings(members: Sequence[MemberReport]) -> list[str]:
     """Return a warning if the members report different SQLite versions.
 

@@ -28,8 +28,9 @@ from ...runtime import Runtime
 from ...store import Sessions, Store
 from ...store.codec import unpack
 from ...store.semaphores import QueueSize
-from .health import assess
+from .health import assess, migration_warnings
 from .proposals import describe_request
+from .survey import summarize_versions
 
 MAX_VIEWERS = 200
 PERIOD = 0.5
@@ -228,6 +229,10 @@ class Overview:
             "version": __version__,
             "member": any(member["id"] == self._id for member in members),
             **health.as_dict(),
+            "warnings": migration_warnings(members),
+            "class_version": None
+            if local["is_store"]
+            else summarize_versions(m for m in members if m["answers"])["class_version"],
             "leaders": history[:_MAX_LIST_ITEMS],
             "members": members,
             "work": throughput.get(health.leader or ""),

@@ -232,6 +232,10 @@ class PendingProposal(Pending):
 
     def finish(self, outcome: ProposalOutcome) -> None:
         """Complete the future with the outcome's result or error."""
+        if type(self.proposal) is Migrate and outcome == (INVALID, UNKNOWN_PROPOSAL):
+            text = "the leader runs an older version of pyraft, which cannot migrate on request. Upgrade it"
+            self.future.try_set_exception(UnsupportedProtocolError(text))
+            return
         if type(self.proposal) is StoreCommand and outcome == (INVALID, UNKNOWN_PROPOSAL):
             outcome = ProposalOutcome(
                 INVALID,

@@ -16,7 +16,7 @@ from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...store import Sessions
 from ...store.codec import unpack
-from ...store.dispatch import class_versions, is_store, store_of
+from ...store.dispatch import class_versions, is_store, oldest_class_version, store_of
 from ...store.versions import INITIAL_VERSION, MAX_VERSION
 from .futures import chain, when_all_done
 from .proposals import describe_request
@@ -90,6 +90,7 @@ def describe_features(fsm: FSM) -> dict[str, Any]:
         "cluster_version": fsm.cluster_version if isinstance(fsm, Sessions) else INITIAL_VERSION,
         "max_cluster_version": MAX_VERSION if isinstance(fsm, Sessions) else INITIAL_VERSION,
         "class_version": class_version,
+        "min_class_version": oldest_class_version(fsm),
         "max_class_version": max_class_version,
         "has_store": store_of(fsm) is not None,
         "is_store": is_store(fsm),
@@ -103,6 +104,11 @@ def supported_features(about: Description) -> Features:
         _version(about, "max_class_version"),
         bool(about.get("has_store")),
     )
+
+
+def has_class(about: Description, version: int) -> bool:
+    """Return whether a member can load a state of this class version."""
+    return _version(about, "min_class_version") <= version <= _version(about, "max_class_version")
 
 
 def applied_version(descriptions: Iterable[Description | None]) -> int:

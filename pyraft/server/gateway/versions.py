@@ -63,6 +63,7 @@ from .survey import (
     applied_version,
     describe_features,
     find_lacking,
+    has_class,
     supported_features,
 )
 
@@ -537,7 +538,7 @@ class ClusterVersions:
         return ""
 
     def _check_restore(self, version: int, enables_store: bool) -> None:
-        """Reject a restore that raises the cluster version or enables the store, if members would stop at it.
+        """Reject a restore that changes a version or enables the store, if members would stop at it.
 
         Only the loaded backup shows what it needs, so this runs on the FSM thread and blocks it for one survey.
         A restore often follows a disaster, so members that are down do not prevent it while a quorum responds.
@@ -556,6 +557,11 @@ class ClusterVersions:
             store = " and keys, locks and queues beside the state machine" if enables_store else ""
             raise UnsupportedProtocolError(
                 f"its state requires cluster version {version}{store}: {lacking.advice()}"
+            )
+        loaded = class_versions(self._sessions)[0]
+        if ids := [id for id, about in survey.descriptions.items() if about and not has_class(about, loaded)]:
+            raise UnsupportedProtocolError(
+                f"its state has class version {loaded}, which is missing on {', '.join(ids)}. Deploy that class there"
             )
 
 

@@ -6,7 +6,8 @@ block the cluster, and a killed server leaves no file behind.
 A follower can forward an upload over the member port, because the leader's client port may be unreachable. It
 spools the upload and sends ``[1, "restore", its id, upload id, size, timeout]``. The leader fetches the backup
 with ``[1, "upload", upload id, offset]`` until it gets an empty chunk, restores it, and responds with
-``[outcome kind, error text, HTTP status or 0]``.
+``[outcome kind, error text, HTTP status or 0]``. With a class version, the request is named "import" and ends
+with that version, so that an older leader rejects it instead of ignoring the version.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from ...errors import (
     StoreFullError,
     UnsupportedProtocolError,
 )
+from ...fsm import UpdateNeededError
 from ...futures import RaftFuture, SnapshotFuture
 from ...raft import RaftInternals
 from ...snapshots.backup_file import backup_bytes, backup_pieces
@@ -122,6 +124,7 @@ class BackupStreams:
         forward = request.query.get("forward", "false")
         if forward not in ("true", "false"):
             raise HttpError(400, f"forward must be true or false, got {forward!r:.80}")
+        version = _class_version(request)
         status = gateway.raft.status()
         if forward == "false" or status.leader_id is None:
             await _require_leader(gateway, request)
@@ -131,9 +134,9 @@ class BackupStreams:
         self._count += 1
         try:
             if forward == "false" or status.leader_id == status.id:
-                await self._restore(gateway, _body_chunks(request), size, timeout)
+                await self._restore(gateway, _body_chunks(request), size, timeout, version)
             else:
-                await self._forward(gateway, request, size, timeout)
+                await self._forward(gateway, request, size, timeout, version)
         except NotLeaderError:
             await _require_leader(gateway, request)
             raise
@@ -141,7 +144,9 @@ class BackupStreams:
             self._count -= 1
         return Response(204)
 
-    async def _forward(self, gateway: Gateway, request: Request, size: int, timeout: float) -> None:
+    async def _forward(
+        self, gateway: Gateway, request: Request, size: int, timeout: float, version: int | None
+    ) -> None:
         """Spool the upload, and have the leader fetch and restore it."""
         upload = os.urandom(16)
         with await asyncio.to_thread(self._new_file) as file:
@@ -151,7 +156,8 @@ class BackupStreams:
                 raise _not_restored("the leader changed during the upload")
             self._forwarded[upload] = file
             try:
-                rpc = pack([VERSION, "restore", status.id, upload, file.tell(), timeout])
+                verb = "restore" if version is None else "import"
+                rpc = pack([VERSION, verb, status.id, upload, file.tell(), timeout, version])
                 reply = gateway.raft.ask(status.leader_id or "", rpc, 2 * _MAX_RESTORE_SECONDS)
                 kind, text, http_status, *_ = unpack(await _await_in_term(gateway, reply, status.term))
             except RaftError as error:
@@ -181,9 +187,10 @@ class BackupStreams:
                     if not chunk:
                         del self._forwarded[upload]
                     return chunk
-            case [1, "restore", str(member), bytes(upload), int(size), float(timeout), *_]:
+            case [1, "restore" | "import", str(member), bytes(upload), int(size), float(timeout), *rest]:
+                chunks, version = _fetch_chunks(gateway, member, upload), rest[0] if rest else None
                 try:
-                    asyncio.run(self._restore(gateway, _fetch_chunks(gateway, member, upload), size, timeout))
+                    asyncio.run(self._restore(gateway, chunks, size, timeout, version))
                 except HttpError as error:
                     return pack([OK, str(error), error.status])
                 except RaftError as error:
@@ -192,17 +199,17 @@ class BackupStreams:
         raise ConfigError("the forwarded upload was canceled")
 
     async def _restore(
-        self, gateway: Gateway, chunks: AsyncIterator[bytes], size: int, timeout: float
+        self, gateway: Gateway, chunks: AsyncIterator[bytes], size: int, timeout: float, version: int | None
     ) -> None:
         file = await asyncio.to_thread(self._new_file)
         restored: RaftFuture[None] | None = None
         try:
             await self._receive(chunks, size, file)
             file.seek(0)
-            restored = gateway.raft.restore(file, timeout=timeout)
+            restored = gateway.raft.restore(file, timeout=timeout, class_version=version)
             await restored
         except SnapshotFailedError as error:
-            is_intact = isinstance(error.__cause__, UnsupportedProtocolError)
+            is_intact = isinstance(error.__cause__, UnsupportedProtocolError | UpdateNeededError)
             raise HttpError(409 if is_intact else 422, str(error)) from error
         except StoreFullError as error:
             raise HttpError(507, str(error)) from error
@@ -252,6 +259,13 @@ class BackupStreams:
                 "or retry later",
                 {"retry-after": "5", "connection": "close"},
             )
+
+
+def _class_version(request: Request) -> int | None:
+    text = request.query.get("class_version")
+    if text is not None and not (text.isdecimal() and len(text) < 10 and int(text)):
+        raise HttpError(400, f"class_version must be a positive integer, got {text!r:.80}")
+    return None if text is None else int(text)
 
 
 async def _body_chunks(request: Request) -> AsyncIterator[bytes]:

@@ -30,7 +30,7 @@ from ...store import Entry, commands, extensions
 from ...store.codec import command_error, pack
 from ...store.dispatch import check_request
 from ..gateway.gateway import Gateway
-from ..gateway.health import DOWN, assess, changed_replays, sqlite_warnings
+from ..gateway.health import DOWN, assess, changed_replays, migration_warnings, sqlite_warnings
 from ..gateway.proposals import VERSION
 from ..gateway.sessions import MIN_TTL
 from ..gateway.survey import summarize_versions
@@ -453,7 +453,7 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
             "asked": local["id"],
             "headline": health.headline,
             "wrong": health.wrong,
-            "warnings": sqlite_warnings(members),
+            "warnings": [*migration_warnings(members), *sqlite_warnings(members)],
             "diverged": health.diverged,
             "stalled": health.stalled,
             "changed_replay": changed_replays(members),
@@ -498,6 +498,12 @@ async def _accept_replay(gateway: Gateway, request: Request, name: str) -> Respo
         id: str(error) for id, error in zip(ids, results, strict=True) if isinstance(error, BaseException)
     }
     return json_response(200, {"accepted": [id for id in ids if id not in failed], "failed": failed})
+
+
+async def _migrate(gateway: Gateway, request: Request, name: str) -> Response:
+    seconds = request.seconds("timeout", 300.0, MAX_LONG_TIMEOUT)
+    version = await await_result(gateway.migrate(seconds), request, seconds)
+    return json_response(200, {"class_version": version})
 
 
 async def _health(gateway: Gateway, request: Request, name: str) -> Response:
@@ -605,9 +611,10 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "snapshot": {"POST": Route(_snapshot, ADMIN)},
     "verify": {"POST": Route(_verify, ADMIN)},
     "accept-replay": {"POST": Route(_accept_replay, ADMIN)},
+    "migrate": {"POST": Route(_migrate, ADMIN)},
     "backup": {
         "GET": Route(_backup, ADMIN, ("max_age",)),
-        "PUT": Route(_restore, ADMIN, ("forward",), has_body=True),
+        "PUT": Route(_restore, ADMIN, ("forward", "class_version"), has_body=True),
     },
     "status": {"GET": Route(_status, READ, ("alone",))},
     "overview": {"GET": Route(serve_overview, READ, is_stream=True)},

@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Protocol
 
 from ...errors import CommandFailedError, CommandTooLargeError, ConfigError, ReadTimeoutError
 from ...fsm import OnDiskFSM
+from ...fsm import UpdateNeededError as UpdateNeededError
 from ...log import Log
 from .. import extensions
 from ..calls import (
@@ -58,10 +59,6 @@ _log = logging.getLogger(__name__)
 
 _ATOMS = (type(None), bool, int, float, str, bytes)
 _direct_calls = count(1)
-
-
-class UpdateNeededError(Exception):
-    """The log or a snapshot contains something that this server's version of the class cannot apply."""
 
 
 class Machine(Protocol):

@@ -39,7 +39,7 @@ from ..domain.machine import (
 from ..domain.manifest import Manifest
 from ..formats.outcomes import comparable_call
 from .schema_edits import SchemaEdits
-from .writer import METADATA, Writer
+from .writer import CREATE_METADATA, METADATA, Writer
 
 _KEY = "version"
 _ROW = struct.Struct(">Iq??")  # The class version, the clock, ``has_history`` and ``has_executed``.
@@ -184,6 +184,21 @@ class SqliteBookkeeping(Bookkeeping):
             self.load(owner, writer)
             context._clock = self.clock
         return []  # Only its own statements remove anything.
+
+
+def recorded_version(database: sqlite3.Connection) -> int | None:
+    """Return the class version of a database that pyraft wrote, or None for an ordinary database."""
+    if not database.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (METADATA,)).fetchall():
+        return None
+    [(row,)] = database.execute(_SELECT)
+    return int(_ROW.unpack_from(row)[0])
+
+
+def record_version(database: sqlite3.Connection, version: int) -> None:
+    """Give an ordinary database a class version. It has a history, so a call of an older version is a late one."""
+    with database:
+        database.execute(CREATE_METADATA)
+        database.execute(f"INSERT INTO {METADATA} VALUES (?, ?)", (_KEY, _ROW.pack(version, 0, True, False)))
 
 
 def _check_first_schema(cls: Any) -> None:

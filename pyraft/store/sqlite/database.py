@@ -20,7 +20,7 @@ from ...runtime.fs import adopt_file, sync_file
 from .files import shared_descriptors
 from .reader import configure_reader, read_only_uri
 from .statements import quote
-from .writer import METADATA, Writer, is_machine_error
+from .writer import CREATE_METADATA, Writer, is_machine_error
 
 _log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class Database:
             )  # On macOS, fsync leaves data in the drive's cache.
             writer.run("PRAGMA wal_autocheckpoint = 0")
             writer.run(f"PRAGMA journal_size_limit = {_WAL_BYTES_AT_REST}")
-            writer.run(f"CREATE TABLE IF NOT EXISTS {METADATA} (key PRIMARY KEY, value) WITHOUT ROWID")
+            writer.run(CREATE_METADATA)
             [(self._page_bytes,)] = writer.run("PRAGMA page_size")
             writer.install_guards()
             self._file, self._wal, self._shm = (

@@ -6,41 +6,59 @@ application's connections in this process, after which another process can corru
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NoReturn
 
-from ...errors import SnapshotFailedError, StoreFullError
+from ...errors import SnapshotFailedError, StoreFullError, UnsupportedProtocolError
 from ...fsm import FSM
+from ..domain.machine import all_versions
 from ..sessions import Sessions
+from .bookkeeping import record_version, recorded_version
+from .database import CHUNK_BYTES
 from .fsm import _MAGIC, SqliteFSM
 from .reader import read_only_uri
+from .writer import METADATA
 
 _HEADER_BYTES = 100
 _FORMAT_OFFSET = 18
 _WITHOUT_WAL, _WITH_WAL = b"\1\1", b"\2\2"
 _PAGES_PER_STEP = 1024
+_NO_JOURNAL = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF"
 
 
 @contextmanager
 def open_database(
-    fsm: FSM, directory: str | None, source: Any, has_meta: bool, check: Callable[[], None]
+    fsm: FSM,
+    directory: str | None,
+    source: Any,
+    has_meta: bool,
+    class_version: int | None,
+    check: Callable[[], None],
 ) -> Iterator[BinaryIO | None]:
     """Yield the database that ``Raft.restore`` imports from ``source``, or None to restore ``source`` as it is.
 
     Args:
         has_meta: Whether the caller has declared ``source`` to be a snapshot. Any state machine may use an
-            SQLite file as its snapshot format. See ``copy_database`` for the other arguments and the errors.
+            SQLite file as its snapshot format.
+        class_version: As for ``Raft.restore``. See ``copy_database`` for the other arguments and the errors.
     """
     inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
     path = find_database(source) if isinstance(inner, SqliteFSM) or not has_meta else None
-    header = b"" if path or has_meta else _peek_header(source)
+    classes = all_versions(inner) if isinstance(inner, SqliteFSM) else []
+    versions = sorted(each.__pyraft_schema__.version for each in classes)
+    needs_version = class_version is not None or versions not in ([], [1])
+    header = b"" if path or (has_meta and not needs_version) else _peek_header(source)
     if path is None and not header.startswith(_MAGIC):
+        if class_version is not None:
+            _refuse("only an SQLite database takes a class version, and a backup records its own. Omit it")
         yield None
     elif not isinstance(inner, SqliteFSM):
         raise SnapshotFailedError(
@@ -48,16 +66,43 @@ def open_database(
             "SqliteFSM. Nothing was changed. Use a cluster that runs an SqliteFSM, or a file that pyraft "
             "backup wrote"
         )
-    elif path is not None:
-        with copy_database(path, directory, check) as copy:
-            yield copy
-    elif header.startswith(_WITH_WAL, _FORMAT_OFFSET):
+    elif not has_meta and header.startswith(_WITH_WAL, _FORMAT_OFFSET):
         raise SnapshotFailedError(
             "cannot import an SQLite database in WAL mode from a stream, which lacks the rows in its -wal "
             "file. Nothing was changed. Pass its path to pyraft restore or Raft.restore"
         )
+    elif path is not None or needs_version:
+        prepare = partial(_settle_version, versions, class_version)
+        with copy_database(path or source, directory, check, prepare) as copy:
+            yield copy
     else:
         yield source
+
+
+def _settle_version(versions: list[int], stated: int | None, copy: sqlite3.Connection) -> None:
+    """Make the copy record one of the class's ``versions``, so that every member loads it as that version."""
+    recorded, known = recorded_version(copy), ", ".join(map(str, versions))
+    if recorded and stated and recorded != stated:
+        _refuse(
+            f"it records class version {recorded}, not {stated}. Omit the version or, if you have converted the "
+            f"data yourself, drop the table {METADATA} from the file"
+        )
+    if not (recorded or stated) and len(versions) > 1:
+        _refuse(
+            f"it does not record which class version ({known}) its data belongs to, and the wrong one would skip "
+            "or repeat a migration. State it with pyraft restore --class-version, or class_version="
+        )
+    version = recorded or stated or versions[0]
+    if version not in versions:
+        _refuse(f"the leader lacks class version {version}; it has {known}. Deploy that class first")
+    if recorded is None and version > 1:  # Version 1 needs no row.
+        record_version(copy, version)
+
+
+def _refuse(reason: str) -> NoReturn:
+    # The cause tells the HTTP route that the file is not corrupt.
+    cause = UnsupportedProtocolError(reason)
+    raise SnapshotFailedError(f"cannot import this file: {reason}. Nothing was changed") from cause
 
 
 def find_database(source: Any) -> Path | None:
@@ -72,12 +117,18 @@ def find_database(source: Any) -> Path | None:
     return None
 
 
-def copy_database(path: Path, directory: str | None, check: Callable[[], None] = lambda: None) -> BinaryIO:
-    """Return an unnamed file with every committed transaction of the database at ``path``.
+def copy_database(
+    source: Path | BinaryIO,
+    directory: str | None,
+    check: Callable[[], None] = lambda: None,
+    prepare: Callable[[sqlite3.Connection], None] = lambda copy: None,
+) -> BinaryIO:
+    """Return an unnamed file with every committed transaction of the database in ``source``.
 
     Args:
         directory: The directory for the copy, or None for the system's temporary directory.
         check: Called after each step. It raises to abort the copy.
+        prepare: Called with the complete copy, which it may change.
 
     Raises:
         SnapshotFailedError: The database is corrupt, locked or unreadable, or the copy cannot be written.
@@ -89,19 +140,44 @@ def copy_database(path: Path, directory: str | None, check: Callable[[], None] =
             with NamedTemporaryFile(dir=directory, prefix="import-") as named:
                 copy = undo.enter_context(open(named.name, "rb+"))
                 target = connections.enter_context(closing(sqlite3.connect(named.name)))
-                target.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-            _back_up(path, target, check)
+                # This one reads nothing before the copy is complete, so it adopts the copy's text encoding.
+                finished = connections.enter_context(closing(sqlite3.connect(named.name)))
+                target.executescript(_NO_JOURNAL)
+            if isinstance(source, Path):
+                _back_up(source, target, check)
+            else:
+                _spool(source, copy, check)
+            target.close()
             os.pwrite(copy.fileno(), _WITHOUT_WAL, _FORMAT_OFFSET)  # The server rejects uploads in WAL mode.
+            finished.executescript(_NO_JOURNAL)
+            prepare(finished)
             undo.pop_all()
     except (OSError, sqlite3.Error) as error:
         place = directory or "the temporary directory (TMPDIR)"
-        failure = f"failed to copy the SQLite database {str(path)!r} to {place}: {error}. Nothing was changed"
-        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+        name = repr(str(source)) if isinstance(source, Path) else "from the stream"
+        failure = f"failed to copy the SQLite database {name} to {place}: {error}. Nothing was changed"
+        if (
+            getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL
+            or getattr(error, "errno", 0) == errno.ENOSPC
+        ):
             raise StoreFullError(f"{failure}. Free some space there") from error
         if isinstance(error, sqlite3.Error):
             failure += ". Stop its application, run PRAGMA quick_check on it with write access, and retry"
         raise SnapshotFailedError(failure) from error
     return copy
+
+
+def _spool(source: BinaryIO, copy: BinaryIO, check: Callable[[], None]) -> None:
+    page_bytes = int.from_bytes(_peek_header(source)[16:18])
+    while chunk := source.read(CHUNK_BYTES):
+        copy.write(chunk)
+        check()
+    if copy.tell() % (
+        page_bytes if page_bytes > 1 else 65536
+    ):  # A write would fill the last page with zeros.
+        raise sqlite3.DatabaseError("it is truncated")
+    copy.flush()
+    copy.seek(0)
 
 
 def _back_up(path: Path, target: sqlite3.Connection, check: Callable[[], None]) -> None:

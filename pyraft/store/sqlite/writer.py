@@ -27,6 +27,7 @@ T = TypeVar("T")
 
 METADATA = "_pyraft_metadata"
 """The table that holds pyraft's metadata."""
+CREATE_METADATA = f"CREATE TABLE IF NOT EXISTS {METADATA} (key PRIMARY KEY, value) WITHOUT ROWID"
 
 _RESERVED = "_pyraft"
 _OWN = " -- pyraft"

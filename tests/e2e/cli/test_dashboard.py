@@ -7,6 +7,7 @@ import pytest
 from pyraft import Client
 from tests.support.browser import running_browser
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.prices import SqlCents, deployed
 from tests.support.serve_processes import find_leader, is_ready
 
 KEYS = "#keys td:first-child"
@@ -76,3 +77,14 @@ def test_browsing_continues_after_the_leader_is_killed_and_after_the_quorum_is_l
 
     browser.wait_for("Failed to read the keys: connection failed")
     browser.wait_for("Switch to")
+
+
+@pytest.mark.slow
+def test_a_held_migration_and_the_class_version_are_shown(browser, tmp_path):
+    with deployed(tmp_path, SqlCents, store=True, hold_migrations=True) as ([server], _):
+        browser.open(f"http://{server.clients}/")
+        browser.wait_for("from class version 1 to 2 is held by n1")
+        browser.wait_for("0 B in the key-value store")
+        server.client().migrate().result()
+        eventually(lambda: "is held" not in browser.text(), "the warning disappears")
+        assert browser.texts("#figures dd.status")[browser.texts("#figures dt").index("Class version")] == "2"

@@ -29,6 +29,7 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import ROOT, STATE, kill_all, pid_of, starts, wait_until_gone
 from tests.support.ports import free_addresses
+from tests.support.prices import Cents
 
 pytestmark = pytest.mark.slow
 
@@ -223,6 +224,13 @@ def test_new_code_takes_effect_and_broken_code_leaves_the_member_running(machine
     os.utime(source, ns=(before.st_atime_ns, before.st_mtime_ns))
     machine.embed(fsm=counter)
     assert old.call(counter.version).result() == "33"
+
+
+def test_a_reload_lifts_the_hold_on_migrations(machine):
+    held = machine.embed(fsm=Cents, hold_migrations=True)
+    held.call(Cents.add, 1).result()
+    assert "migrations are held" in str(held.call(Cents.cents).exception())
+    assert machine.embed(fsm=Cents).call(Cents.cents).result() == 100
 
 
 def test_newest_settings_stay_until_their_users_have_gone(machine, caplog):

@@ -38,6 +38,7 @@ def server(tmp_path_factory):
         ("POST", "dead-letters/q", "write"),
         ("DELETE", "dead-letters?name=q", "write"),
         ("GET", "locks", "read"),
+        ("POST", "migrate", "admin"),
         ("POST", "members", "admin"),
         ("POST", "members?dry_run=true", "admin"),
     ],
