@@ -21,13 +21,13 @@ from ..store.domain.values import TypeTable
 from ..store.extensions import LONGEST_TTL
 from .context import ClientContext, ClientRuntime, checked_ttl
 from .http.endpoints import needs_tls, parse_endpoints, split_servers
-from .http.migration import request_migration
 from .http.transport import HttpTransport, SocketTransport
 from .reads import checked_max_age
 from .recipes.expiry import ExpiryListener
 from .recipes.grants import GrantTracker
 from .recipes.lock import Lock
 from .recipes.mapping import Codec, Json, ReplicatedDict
+from .recipes.migration import request_migration
 from .recipes.queue import Queue
 from .recipes.watch import Watch, WatchStream, checked_cursor
 

@@ -80,7 +80,7 @@ def test_a_due_migration_is_reported_and_the_old_release_is_then_refused_plainly
 
 
 def test_a_migration_may_outlast_the_timeout_of_the_client_and_of_an_attempt(tmp_path, monkeypatch):
-    monkeypatch.setattr("pyraft.client.http.migration._ATTEMPT_SECONDS", 0.05)
+    monkeypatch.setattr("pyraft.client.recipes.migration._ATTEMPT_SECONDS", 0.05)
     finish = threading.Event()
 
     class Slow(Cents, version=2, previous=Euros):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 from ...errors import (
     CommandFailedError,
@@ -15,11 +14,9 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...store.codec import TOO_EARLY
-from .retry import AttemptTimeout, RetryPolicy, error_text, response_error
-from .transport import Endpoint, HttpRequest, HttpResponse
-
-if TYPE_CHECKING:
-    from ..context import ClientContext
+from ..context import ClientContext
+from ..http.retry import AttemptTimeout, RetryPolicy, error_text, response_error
+from ..http.transport import Endpoint, HttpRequest, HttpResponse
 
 _ATTEMPT_SECONDS = 5.0
 """Attempts are short, because a server may be paused. The next attempt waits for the same migration."""
