@@ -180,7 +180,7 @@ class Node:
         self._cluster_filter = ClusterFilter(self.context)
         self.app_rpc = AppRpc(self.context)
         self.verifier = Verifier(self.context)
-        self.coordinator = Coordinator(self.context)
+        self.coordinator = Coordinator(self.context, self.verifier)
         self.forwarder = CommandForwarder(self.context)
         self._channels = (self.forwarder.channel, self.verifier.channel, self.coordinator.channel)
         self.reader = ReadIndexThread(self.context)

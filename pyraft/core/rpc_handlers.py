@@ -360,7 +360,7 @@ def _heartbeat_reply(node: NodeContext, request: AppendEntriesRequest) -> Append
         True,
         hint_index=state.commit_index + 1,
         promised_ms=promised_ms,
-        outcomes=node.outcome_check.respond(request.outcomes) if request.outcomes else b"",
+        outcomes=node.outcome_check.respond(request.header.id, request.outcomes) if request.outcomes else b"",
     )
 
 

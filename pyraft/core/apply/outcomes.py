@@ -56,6 +56,7 @@ class OutcomeHistory:
         end: The last index whose outcome is included.
         is_installed: Whether that state came from the leader or a user restore, rather than the local disk.
         settled: The index up to which members no longer compare outcomes, because their states were equal there.
+        compared: The index up to which this server has compared outcomes with another member, or 0.
     """
 
     def __init__(self, scheme: int, start: int, is_installed: bool = False, replays_up_to: int = 0) -> None:
@@ -63,7 +64,7 @@ class OutcomeHistory:
         self.scheme = scheme
         self._replays_up_to = replays_up_to
         self.start = self.end = start
-        self.settled = 0
+        self.settled = self.compared = 0
         self.is_installed = is_installed
         self._total = 0
         # The arrays only grow. Thinning replaces the whole tuple, so readers need no lock.

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from ..context import NodeContext
+from ..verification import Verifier
 from .channel import MembersChannel
+from .missed_entries import MissedEntries
 from .priority import LeaderPriority
 from .progress import ProgressMonitor
 from .reconfiguration import Reconfigurations
@@ -12,11 +14,11 @@ from .reconfiguration import Reconfigurations
 class Coordinator:
     """One server's channel, the two features that use it, and its progress monitor."""
 
-    def __init__(self, node: NodeContext) -> None:
+    def __init__(self, node: NodeContext, verifier: Verifier) -> None:
         self.channel = MembersChannel(node)
         self.reconfigurations = Reconfigurations(node, self.channel)
         self.priority = LeaderPriority(node, self.channel)
-        self.progress = ProgressMonitor(node)
+        self.progress = ProgressMonitor(node, MissedEntries(node, verifier).check)
 
     def stop(self) -> None:
         """Signal the threads to exit. The caller has closed the transport."""

@@ -24,8 +24,10 @@ _MAX_FRAMES = 6
 class ProgressMonitor:
     """One server's check that entries are committed and applied."""
 
-    def __init__(self, node: NodeContext) -> None:
+    def __init__(self, node: NodeContext, on_sample: Callable[[], None]) -> None:
+        """Initialize the monitor. Its thread calls ``on_sample``, which must not block, once a second."""
         self._node = node
+        self._on_sample = on_sample
         self._stopping = node.runtime.signal()
         self._fsm_position, self._fsm_samples = node.fsm.position, 0
         self._commit_index, self._commit_samples = 0, 0
@@ -49,6 +51,7 @@ class ProgressMonitor:
         while not self._stopping.wait(_INTERVAL):
             self._sample_fsm(fsm_stack)
             self._sample_commit()
+            self._on_sample()
             problems = self.problems()
             if len(problems) > reported:
                 self._node.log.warning("%s", "; ".join(problems))

@@ -20,7 +20,7 @@ from struct import Struct, pack, unpack_from
 from struct import error as StructError
 
 from ...status import Divergence
-from ..apply.outcomes import BLOCK, Extent
+from ..apply.outcomes import BLOCK, EXCEPTIONS, Extent
 from ..rules.disputes import Dispute, assign_majorities, involves
 from ..services import NodeServices
 from ..state.events import DisputesChanged
@@ -41,13 +41,19 @@ Disputes = tuple[Dispute, ...]
 
 
 class OutcomeCheck:
-    """One server's disputes. Thread-safe, unless a method says otherwise."""
+    """One server's disputes. Thread-safe, unless a method says otherwise.
+
+    Attributes:
+        uncompared: The members that had no outcomes for commands that this server has applied. The states must
+            be compared instead; see coordination/missed_entries.py, which empties this set.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._lock = node.runtime.lock()
         self._published: Disputes = ()  # written only by the main thread
         self.disputes: Disputes = ()
+        self.uncompared: set[str] = set()
 
     def load(self) -> None:
         """Report the stored disputes again. Call this before the server's threads start."""
@@ -65,7 +71,7 @@ class OutcomeCheck:
             self._published = stored
             node.inbox.put(DisputesChanged(self.disputes))
 
-    def respond(self, request: bytes) -> bytes:
+    def respond(self, leader: str, request: bytes) -> bytes:
         """Adopt the leader's disputes, and return the response to its request."""
         history = self._node.fsm.outcomes
         try:
@@ -77,6 +83,9 @@ class OutcomeCheck:
         except (StructError, ValueError):
             return b""
         digests = [history.digest(after, last) for after, last in pairwise(bounds)]
+        if digests and None not in digests and scheme == history.scheme:
+            self.note_gap(leader, history.compared, bounds[0])
+            history.compared = max(history.compared, bounds[-1])
         if disputes or self.disputes:
             with self._lock:
                 # Replace the leader's record of this server, which may predate its rebuild.
@@ -86,6 +95,15 @@ class OutcomeCheck:
         self.announce(disputes)
         values = [-1 if digest is None else digest for digest in digests]
         return _RESPONSE.pack(_FORMAT, *history.extent()) + pack(f">{len(values)}q", *values)
+
+    def note_gap(self, member: str, after: int, last: int) -> None:
+        """Record that the comparison with ``member`` skips the entries in ``(after, last]``."""
+        fsm = self._node.fsm
+        history = fsm.outcomes
+        after = max(after, history.start, fsm.replay.end)  # A replay is compared with the original run.
+        # Only commands have outcomes, so the digest of a range without any is 0.
+        if after < last and history.scheme != EXCEPTIONS and history.digest(after, last) != 0:
+            self.uncompared.add(member)
 
     def update(self, change: Callable[[Disputes], Iterable[Dispute]]) -> Disputes:
         """Apply ``change`` to the disputes, find their majorities again and return them. For the leader."""
@@ -172,6 +190,10 @@ class PeerComparison:
         self._next_at = -inf
         self._covered = -1  # the peer's checked index if the request in flight finds no difference
         self._own_progress: deque[tuple[float, int]] = deque()  # recent times and applied indexes
+        # The end of the entries that earlier leaders may have acknowledged, until the first comparison. A peer
+        # that is added later has not applied them before this server.
+        self._inherited = 0 if replication.leadership.is_readable else node.state.log.last.index
+        self._has_compared = bool(node.fsm.outcomes.compared)
 
     def request(self, now: float) -> bytes:
         """Return the request for the next heartbeat, or nothing if none is due."""
@@ -217,6 +239,13 @@ class PeerComparison:
             self._record({d[:2]: digest for d, digest in zip(sent, digests[ranges:], strict=True)})
         is_equal = self._compare(extent, bounds, digests[:ranges])
         replication.checked_index = min(self._covered, extent.end) if is_equal else -1
+        if is_equal and bounds:
+            history = self._node.fsm.outcomes
+            # If this server was elected straight after its start, one peer's agreement does not count for the
+            # others, because that peer may have missed the same entries.
+            after = history.compared if self._has_compared else 0
+            self._check.note_gap(replication.peer.id, after, min(bounds[0], self._inherited))
+            history.compared, self._inherited = max(history.compared, bounds[-1]), 0
 
     def _raise_required_index(self, now: float) -> None:
         """Require the state that the leader had a moment ago. Under load, no peer has the current one."""
