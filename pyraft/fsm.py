@@ -250,6 +250,8 @@ class Capabilities:
         schema: Returns the ``Schema`` of the class version that holds the state, if it has ``@command`` methods.
         needs_commit_before: Returns whether an on-disk state must commit the earlier entries before this one.
         problems: Returns how the code does not fit the state, on any thread.
+        command_time: Returns the latest time that a command has seen, in nanoseconds, or 0, on any thread.
+        has_stable_digest: Whether pyraft defines the digest, so that releases of the application agree on it.
     """
 
     fsm: FSM
@@ -264,6 +266,8 @@ class Capabilities:
     schema: Callable[[], Any] | None = None
     needs_commit_before: Callable[[Log], bool] | None = None
     problems: Callable[[], Sequence[str]] = tuple
+    command_time: Callable[[], int] = int
+    has_stable_digest: bool = False
 
     def capture_digest(self) -> Callable[[], bytes]:
         """Capture the state, and return a function that computes its digest. See the function of this name."""

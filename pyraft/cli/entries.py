@@ -12,7 +12,16 @@ from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
 from ..log import Log, LogType
 from ..store import commands
 from ..store.calls import decode_call
-from ..store.extensions import Do, EnableStore, End, Open, SetLimit, _SetManifests, read_extension
+from ..store.extensions import (
+    Do,
+    EnableStore,
+    End,
+    Open,
+    SetLimit,
+    _ResetClock,
+    _SetManifests,
+    read_extension,
+)
 from .output import printable
 
 _MAX_CHARACTERS = 60
@@ -71,6 +80,8 @@ def _describe_command(log: Log) -> str:
             )
         case _SetManifests():
             return "record the manifest"
+        case _ResetClock(old, new):
+            return f"set the time of commands back by {(old - new) / 1e9:.0f} s"
         case EnableStore():
             return "enable keys, locks and queues beside the state machine"
         case SetLimit(name, value):

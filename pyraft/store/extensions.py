@@ -71,7 +71,14 @@ class _SetManifests(NamedTuple):
     packed: bytes
 
 
-Extension = Open | Do | End | SetLimit | EnableStore | _SetManifests
+class _ResetClock(NamedTuple):
+    """A request to set the time of commands back to ``new``, if it is still ``old``. Both are in nanoseconds."""
+
+    old: int
+    new: int
+
+
+Extension = Open | Do | End | SetLimit | EnableStore | _SetManifests | _ResetClock
 
 
 def open_session(ttl: float) -> bytes:
@@ -187,6 +194,8 @@ def _checked(fields: list[Any]) -> Extension:
             return EnableStore()
         case ["manifests", bytes(replaces), bytes(packed)]:
             return _SetManifests(replaces, packed)
+        case ["clock", old, new] if _is_count(old) and _is_count(new) and new < old:
+            return _ResetClock(old, new)
     raise ConfigError(
         f"invalid session arguments: ttl must be at most {LONGEST_TTL:.10g} seconds, numbers must be "
         "non-negative integers, and the sequence number must be at least 1 with a session and 0 without one"

@@ -55,6 +55,9 @@ MANIFESTS = 5
 VALIDATED_DEFAULTS = 5
 """The version from which a missing pydantic field with ``validate_default`` gets the converted default."""
 
+CLOCK_RESETS = 5
+"""The version from which an entry can set back the time of commands."""
+
 MAX_VERSION = 5
 """The highest cluster version that this code supports."""
 

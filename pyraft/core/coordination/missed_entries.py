@@ -29,28 +29,33 @@ class MissedEntries:
         self._members: set[str] = set()
         self._started_at = self._retry_at = -inf
         self._pause = 0.0
+        self._term = 0  # in which the run started
 
     def check(self) -> None:
         """Start a verification if one is due, or process its result. Never blocks."""
         node, reported = self._node, self._node.outcome_check.uncompared
         if self._running is not None:
-            if not self._running.done():
+            if self._running.done():
+                self._finish(self._running)
+            elif self._term == node.state.hard_state.term:
                 return
-            self._finish(self._running)
+            self._running = None  # A former leader may never respond.
         while reported:
             self._members.add(reported.pop())
             self._started_at = self._retry_at = node.runtime.now()
         self._members &= {server.id for server in node.state.configuration.servers}
-        if self._members and node.fsm.capabilities.find_digest() and node.runtime.now() >= self._retry_at:
+        if self._members and node.runtime.now() >= self._retry_at:
             node.log.info(
                 "verifying the state, because earlier outcomes are not available from=%s",
                 ",".join(sorted(self._members)),
             )
+            self._term = node.state.hard_state.term
             self._running = self._verifier.verify(_MIN_TIMEOUT + self._pause)
+            self._running.add_done_callback(lambda done: done.exception())
 
     def _finish(self, run: RaftFuture[Verification]) -> None:
         if run.exception() is None and self._node.id in run.result().digests:
             self._members -= run.result().digests.keys()
         now = self._node.runtime.now()
         self._pause = min(_BACKOFF * (now - self._started_at), _MAX_PAUSE)
-        self._running, self._retry_at = None, now + self._pause
+        self._retry_at = now + self._pause

@@ -13,6 +13,7 @@ from itertools import dropwhile
 from pathlib import Path
 
 from ..context import NodeContext
+from ..rules.timing import MAX_TIME_AHEAD
 
 _INTERVAL = 1.0  # seconds
 _STALL_SAMPLES = 10
@@ -51,6 +52,7 @@ class ProgressMonitor:
         while not self._stopping.wait(_INTERVAL):
             self._sample_fsm(fsm_stack)
             self._sample_commit()
+            self._sample_command_time()
             self._on_sample()
             problems = self.problems()
             if len(problems) > reported:
@@ -84,6 +86,19 @@ class ProgressMonitor:
                 f"{(self._commit_samples + 1) * _INTERVAL:.0f} s. Check {advice}"
             )
             self._commit_samples += 1
+
+    def _sample_command_time(self) -> None:
+        node = self._node
+        latest = node.fsm.capabilities.command_time()
+        ahead = latest and (latest - node.runtime.wall_time_ns()) / 1e9
+        node.problems.set_problem(
+            "command time",
+            f"command_context().now is {ahead:.0f} s ahead of this server's clock, and stands still until the "
+            "leader's clock reaches it. Correct the members' clocks; if they are correct, see "
+            "docs/how-to/replicate-a-domain-model.md#if-a-clock-was-wrong"
+            if ahead > MAX_TIME_AHEAD
+            else None,
+        )
 
 
 def _application_frames(stack: str) -> str:

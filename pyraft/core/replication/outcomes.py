@@ -101,8 +101,10 @@ class OutcomeCheck:
         fsm = self._node.fsm
         history = fsm.outcomes
         after = max(after, history.start, fsm.replay.end)  # A replay is compared with the original run.
-        # Only commands have outcomes, so the digest of a range without any is 0.
-        if after < last and history.scheme != EXCEPTIONS and history.digest(after, last) != 0:
+        may_have_commands = after < last and (
+            history.scheme == EXCEPTIONS or history.digest(after, last) != 0
+        )
+        if may_have_commands and fsm.capabilities.has_stable_digest:
             self.uncompared.add(member)
 
     def update(self, change: Callable[[Disputes], Iterable[Dispute]]) -> Disputes:

@@ -16,6 +16,9 @@ MIN_BACKOFF = 0.01
 """The delay in seconds before the first retry of a failed request."""
 _MAX_ADAPTIVE_TIMEOUTS = 30
 
+MAX_TIME_AHEAD = 60.0
+"""The seconds by which the time of commands may be ahead of a clock before one of them counts as wrong."""
+
 
 def randomized(minimum: float, rng: random.Random) -> float:
     """Return a random duration in ``[minimum, 2 * minimum)``.

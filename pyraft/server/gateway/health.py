@@ -334,7 +334,7 @@ def _clock_warnings(responding: Iterable[MemberReport]) -> Iterator[tuple[str, s
             yield (
                 id,
                 f"the clock of {display_name(id)} is {difference} the other members' clocks. Correct it, "
-                "because certificate validation and log timestamps depend on it",
+                "because certificate validation, log timestamps and the time of commands depend on it",
             )
 
 

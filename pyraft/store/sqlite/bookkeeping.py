@@ -114,6 +114,10 @@ class SqliteBookkeeping(Bookkeeping):
             self._writer().set_metadata(_KEY, row)
             self._stored = row
 
+    def set_clock(self, owner: Any, clock: int) -> None:
+        self.clock = clock
+        self._store(holder_of(owner))
+
     def apply(self, owner: Any, log: Log, cluster_version: int) -> Any:
         """Apply the call in ``log``."""
         self.cluster_version = cluster_version
@@ -225,6 +229,7 @@ def with_calls(owner: Any, declared: Capabilities) -> Capabilities:
     return replace(
         declared,
         schema=schema,
+        command_time=lambda: owner._replicated.clock,
         encode_result=lambda log, result: comparable_call(schema, log, result) if is_typed(log.data) else b"",
         needs_commit_before=None if owner.__pyraft_schema__.previous is None else migrates,
     )

@@ -261,6 +261,7 @@ class SqliteFSM(OnDiskFSM):
                 "or migrations. Use a subclass instead of the wrapper"
             )
         declared = replace(declared, digest_schema=lambda: FORMAT, problems=self._replicated.problems)
+        declared = replace(declared, has_stable_digest=type(self).digest is SqliteFSM.digest)
         return with_calls(self, declared) if self.__pyraft_schema__.is_declared else declared
 
     def _pyraft_query(self) -> AbstractContextManager[None]:

@@ -100,7 +100,7 @@ def test_a_server_with_other_results_is_not_promoted(cluster, call):
 @calls
 def test_a_server_that_reports_no_outcomes_is_promoted(cluster, call):
     new = cluster.add_server()
-    new.raft._node.context.outcome_check.respond = lambda request: b""
+    new.raft._node.context.outcome_check.respond = lambda leader, request: b""
     promote(cluster, new, call).result(10)
 
 

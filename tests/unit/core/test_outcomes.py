@@ -170,5 +170,5 @@ def test_request_in_an_unknown_or_broken_format_is_ignored(request_):
     with local_cluster(Recorder, 1) as [raft]:
         check = raft._node.context.outcome_check
 
-        assert check.respond(b"\x01\x01\x00")
-        assert check.respond(request_) == b""
+        assert check.respond("n1", b"\x01\x01\x00")
+        assert check.respond("n1", request_) == b""

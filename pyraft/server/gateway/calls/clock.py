@@ -1,0 +1,79 @@
+"""Set back the time of commands after a leader with a wrong clock has moved it into the future.
+
+``CommandContext.now`` never follows one clock backward. Only an entry sets it back, which the leader appends if its
+own clock and those of a quorum are far behind that time. Earlier entries therefore replay as they first ran.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from math import inf
+from typing import Any
+
+from ....core.rules.timing import MAX_TIME_AHEAD
+from ....fsm import capabilities_of
+from ....futures import RaftFuture
+from ....log import Log
+from ....raft import Raft, RaftInternals
+from ....runtime import Runtime
+from ....store import Sessions
+from ....store.codec import read_answer
+from ....store.domain.machine import is_machine
+from ....store.internals import reset_clock
+from ....store.versions import CLOCK_RESETS
+from ..futures import chain
+from ..proposals import describe_request
+from ..survey import Survey, Surveyor
+
+_log = logging.getLogger(__name__)
+
+_RETRY_SECONDS = 2.0
+
+
+class ClockRepair:
+    """The leader's comparison of the time of commands with the members' clocks."""
+
+    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, surveyor: Surveyor) -> None:
+        self._raft = raft
+        self._sessions = sessions
+        self._runtime = runtime
+        self._surveyor = surveyor
+        self._command_time = capabilities_of(sessions).command_time if is_machine(sessions.fsm) else int
+        self._retry_at = -inf
+
+    def tick(self, is_leader: bool) -> None:
+        """Ask for the members' clocks if the time of commands is far ahead of this one. Never blocks."""
+        stuck = self._command_time()
+        if not (stuck and is_leader) or self._sessions.cluster_version < CLOCK_RESETS:
+            return
+        own = self._runtime.wall_time_ns() / 1e9
+        if stuck / 1e9 - own > MAX_TIME_AHEAD and self._runtime.now() >= self._retry_at:
+            members = dict.fromkeys(member.id for member in RaftInternals(self._raft).configuration.servers)
+            probed = self._surveyor.probe(members, (describe_request(), {"clock": own}))
+            self._retry_at = inf
+            reset = chain(probed, partial(self._reset, stuck), RaftFuture(self._runtime))
+            reset.add_done_callback(partial(self._finish, stuck / 1e9 - own))
+
+    def _reset(self, stuck: int, probed: RaftFuture[Any]) -> RaftFuture[Any] | None:
+        behind = {
+            id: about
+            for id, about in probed.result().items()
+            if about and stuck / 1e9 - about.get("clock", inf) > MAX_TIME_AHEAD
+        }
+        configuration = RaftInternals(self._raft).configuration
+        survey = Survey(configuration, {member.id: behind.get(member.id) for member in configuration.servers})
+        # A single clock cannot tell whether it was ahead then or is behind now.
+        if len(behind) < 2 or not survey.has_quorum():
+            return None
+        latest = max(about["clock"] for about in behind.values())  # The leader's own may be too early.
+        return self._raft.apply_log(Log(extensions=reset_clock(stuck, int(latest * 1e9))), 0)
+
+    def _finish(self, ahead: float, reset: Any) -> None:
+        self._retry_at = self._runtime.now() + _RETRY_SECONDS
+        if reset.exception() is None and reset.result() and read_answer(reset.result()):
+            _log.warning(
+                "set command_context().now back to the members' clocks, because it was %.0f s in the future. "
+                "Check the times that commands have stored",
+                ahead,
+            )
