@@ -288,6 +288,8 @@ class Replicated(FSM):
             encode_result=partial(comparable_call, schema),
             schema=schema,
             problems=self._replicated.problems,
+            command_time=lambda: self._replicated.clock,
+            has_stable_digest=True,
         )
 
     def _digest_schema(self) -> str:

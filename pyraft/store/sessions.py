@@ -28,6 +28,7 @@ from ..log import Log
 from .calls import is_typed
 from .codec import command_error, is_applying, pack_answer, pack_refusal
 from .domain.machine import adopt_manifests, check_data_is_visible, class_version, find_hook, is_machine
+from .domain.machine import adopt_manifests, check_data_is_visible, find_hook, replace_clock
 from .domain.manifest import checksum
 from .domain.validated_defaults import decode_at
 from .extensions import (
@@ -40,6 +41,7 @@ from .extensions import (
     Open,
     SetLimit,
     StoreDo,
+    _ResetClock,
     _SetManifests,
     read_extension,
 )
@@ -54,6 +56,7 @@ from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
 from .versions import (
+    CLOCK_RESETS,
     INITIAL_VERSION,
     KEY_LIFETIMES,
     LIMIT_NAME,
@@ -361,6 +364,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
             schema=outcomes.schema,
             needs_commit_before=outcomes.needs_commit_before,
             problems=outcomes.problems,
+            command_time=outcomes.command_time,
+            has_stable_digest=inner.has_stable_digest,
         )
 
     def _outcome_capabilities(self) -> Capabilities:
@@ -458,6 +463,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 if is_current := replaces == checksum(self._table.manifests):
                     self._set_manifests(packed)
                 return pack_answer(is_current)
+            case _ResetClock(old, new) if self._table.version >= CLOCK_RESETS:
+                return pack_answer(replace_clock(self.fsm, old, new))
             case StoreDo():
                 if (side := self._enabled_side) is not None:
                     return self._apply_to_side_store(side, log, extension)

@@ -50,6 +50,7 @@ from ...store.versions import (
     TRIED_MIGRATIONS,
     raise_version,
 )
+from .calls.clock import ClockRepair
 from .calls.manifests import Manifests
 from .futures import chain
 from .migrations import ClassVersionError, Migrations
@@ -99,6 +100,7 @@ class ClusterVersions:
         self._surveyor = Surveyor(raft, sessions, runtime)
         self.migrations = Migrations(raft, sessions, runtime)
         self.manifests = Manifests(raft, sessions, runtime, self._surveyor)
+        self._clock = ClockRepair(raft, sessions, runtime, self._surveyor)
         self._first_manifest: RaftFuture[Any] | None = None
         self._lock = runtime.lock()
         self._attempts: dict[tuple[Features, bool], RaftFuture[Any]] = {}  # The attempts in progress.
@@ -434,6 +436,7 @@ class ClusterVersions:
         """Enable what the state machine needs, and the versions whose rollback period is over."""
         now, sessions, is_new = self._runtime.now(), self._sessions, self._surveyor.is_new_cluster
         self.manifests.tick(is_leader)
+        self._clock.tick(is_leader)
         if now >= self._polled_at + (_RETRY_SECONDS if is_new else _POLL_SECONDS):
             if is_leader and self.current < MAX_VERSION:
                 self._polled_at = now

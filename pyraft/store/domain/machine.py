@@ -157,6 +157,10 @@ class Bookkeeping(ABC):
         """Run a command from the log. If it raises, undo its changes where the storage can."""
         return command()
 
+    def set_clock(self, owner: Any, clock: int) -> None:
+        """Change ``clock`` outside a command."""
+        self.clock = clock
+
     def in_context(self, log: Log, call: Callable[[], Any]) -> Any:
         """Call ``call`` with the ``command_context`` of ``log``.
 
@@ -179,6 +183,13 @@ class Bookkeeping(ABC):
 def is_machine(fsm: object) -> bool:
     """Return whether ``fsm`` itself is a ``Replicated`` or a ``SqliteFSM``, rather than a wrapper around one."""
     return hasattr(type(fsm), "__pyraft_schema__")
+
+
+def replace_clock(fsm: Any, old: int, new: int) -> bool:
+    """Set the time of commands to ``new`` if it is still ``old``, and return whether it was."""
+    if is_current := is_machine(fsm) and fsm._replicated.clock == old:
+        fsm._replicated.set_clock(fsm, new)
+    return is_current
 
 
 def local_entry() -> Log:
