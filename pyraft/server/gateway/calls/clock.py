@@ -52,7 +52,7 @@ class ClockRepair:
             members = dict.fromkeys(member.id for member in RaftInternals(self._raft).configuration.servers)
             probed = self._surveyor.probe(members, (describe_request(), {"clock": own}))
             self._retry_at = inf
-            reset = chain(probed, partial(self._reset, stuck), RaftFuture(self._runtime))
+            reset: RaftFuture[Any] = chain(probed, partial(self._reset, stuck), RaftFuture(self._runtime))
             reset.add_done_callback(partial(self._finish, stuck / 1e9 - own))
 
     def _reset(self, stuck: int, probed: RaftFuture[Any]) -> RaftFuture[Any] | None:
