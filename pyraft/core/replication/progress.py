@@ -167,6 +167,11 @@ class PeerBackoff:
         self._send_failed_at = -inf
         self._unreachable_since: float | None = None
 
+    @property
+    def has_failed_sends(self) -> bool:
+        """Whether a problem stays recorded until ``on_stream_healthy``."""
+        return self._send_failures > 1
+
     def delay(self) -> float:
         """Return the number of seconds to wait before the next attempt."""
         return backoff_delay(

@@ -430,7 +430,7 @@ class Replicator:
             return window.silent_since() + window.timeout
         if progress.commit_sent >= progress.next - 1:
             self._commit_due = None
-            return now + _IDLE_INTERVAL
+            return now + (window.timeout if self._backoff.has_failed_sends else _IDLE_INTERVAL)
         due = self._commit_due
         if due is None:
             # Measure from the arrival of the response, which may have been processed later.
