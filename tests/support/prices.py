@@ -95,8 +95,6 @@ def deployed(root, *classes, **options):
             **options,
         )
         servers[position].start()
-        # An idle leader keeps reporting a member whose stream broke twice in a row, until an entry gets through.
-        agreed_leader(servers).raft.barrier().exception(WAIT_TIMEOUT)
         eventually(lambda: cli(servers[position], "status", "--strict") == 0, "the rollout may continue")
 
     with running(root, len(classes), lambda id: {"fsm": classes[int(id[1:]) - 1]()}, **options) as servers:
