@@ -53,6 +53,7 @@ from .faults.profiles import (
     draw_standalone_faults,
 )
 from .harness.trace import Recorder
+from .releases.careless import CarelessCluster
 from .releases.cluster import ReleaseCluster
 from .releases.faults import RELEASE_FAULTS, OlderBackups, draw_release_faults
 from .service.actors import ROLES, JobUser
@@ -408,7 +409,7 @@ def draw_scenario(
             of other faults. The service and releases workloads have no episodes.
         workload: "core", "service", "on-disk" or "releases", as in ``Scenario``.
         long: The probability of a long scenario, with steady load, faults at random times and all final checks.
-            A short one aims its faults at a few requests. The releases workload is always long.
+            A short one aims its faults at a few requests or, in the releases workload, deploys a careless release.
 
     Raises:
         ConfigError: If an argument is invalid.
@@ -417,7 +418,7 @@ def draw_scenario(
         raise ConfigError(f"seed must be an integer, got {seed!r}")
     check_probability("long", long)
     scenario = _draw_long(seed, servers, seconds, episodes, workload)
-    if workload == "releases" or is_long(seed, long):
+    if is_long(seed, long):
         return scenario
     return _shortened(scenario, servers)
 
@@ -432,6 +433,10 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
     rng, is_service = Random(f"scenario/{scenario.seed}/short"), scenario.workload == "service"
     drawn_servers, roll = rng.choice([3, 3, 3, 3, 4, 5, 5]), rng.random()
     scenario = replace(scenario, servers=servers or drawn_servers, preempt_lines=0.0, short=True)
+    if scenario.workload == "releases":
+        timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.2)
+        scenario = replace(scenario, config=scenario.config | timeouts, clients=(ClientSpec(8.0),) * 2)
+        return replace(scenario, servers=servers or (5 if roll < 0.1 else 3), seconds=0.5, faults=())
     if roll < (0.4 if is_service else _EXCERPT_PROBABILITY):
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
@@ -740,7 +745,7 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
     if scenario.workload == "service":
         new_cluster = partial(ServiceCluster, beside=scenario.beside)
     elif scenario.workload == "releases":
-        new_cluster = partial(ReleaseCluster, seconds=scenario.seconds)
+        new_cluster = CarelessCluster if scenario.short else partial(ReleaseCluster, seconds=scenario.seconds)
     cluster: SimCluster = new_cluster(
         scenario.servers,
         scenario.seed,

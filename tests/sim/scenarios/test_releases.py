@@ -15,7 +15,7 @@ from pyraft.testing.sim_kv import KvFsm
 
 
 def short(seed, **changes):
-    return replace(draw_scenario(seed, servers=3, seconds=8, workload="releases"), **changes)
+    return replace(draw_scenario(seed, servers=3, seconds=8, workload="releases", long=1), **changes)
 
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["memory", "sqlite"])
@@ -82,4 +82,4 @@ def test_default_run_adds_the_workload_to_every_fifth_seed(preempt_lines, seeds)
 
 
 def test_compatible_call_is_not_converted_while_another_call_migrates():
-    assert run_scenario(draw_scenario(390, seconds=8, workload="releases")).failure is None
+    assert run_scenario(draw_scenario(390, seconds=8, workload="releases", long=1)).failure is None

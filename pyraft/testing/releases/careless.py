@@ -1,0 +1,302 @@
+"""A simulated cluster in which an operator deploys one careless release, and its callers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import Any
+
+from ...errors import ConfigError, OutcomeUnknownError, RaftError
+from ...futures import RaftFuture
+from ...server.gateway.gateway import Gateway
+from ...store import Sessions
+from ...store.calls import typed_version
+from ...store.domain.machine import holder_of
+from ...store.versions import MAX_VERSION
+from ..liveness.final import FinalChecks
+from ..service.actors import Actor
+from ..service.cluster import ServiceCluster
+from ..sim.server import SimServer
+from ..sim.violation import Violation
+from .edits import MIGRATED, Code, build, draw_call
+from .oracle import Order, Reading, Release
+
+# Virtual seconds.
+_TIMEOUT = 2.0
+_PAUSE = 0.3  # Long enough for a few calls, and for the heartbeats that compare outcomes.
+_SLOW_APPLY = 0.02  # For each entry, so that an election can end before a replay does.
+
+
+class _Caller(Actor):
+    role = "caller"
+    _cluster: CarelessCluster
+
+    def operate(self, rng: Random) -> None:
+        cluster = self._cluster
+        if rng.random() < 0.6:
+            cluster.call_on(rng.choice(list(cluster.servers.values())), rng)
+        else:
+            order = cluster.new_order(rng, rng.choice(cluster.published), "session")
+            self._finish([(order, self.client.apply(order.command))])
+
+
+class CarelessCluster(ServiceCluster):
+    """A cluster that runs the original shop until ``check`` deploys the seed's release.
+
+    Attributes:
+        published: The releases that callers may have.
+    """
+
+    _has_mixed_code = True
+    _roles = (_Caller,)
+
+    def __init__(self, servers: int, seed: int, **options: Any) -> None:
+        """Start a cluster. See ``SimCluster`` for the options."""
+        if options.get("faults"):
+            raise ConfigError("a short seed of the releases workload has its own faults; use a long seed")
+        self._release = Release.draw(seed)
+        self._rng = Random(f"{seed}/operator")
+        self.published = [self._release.old]
+        self._installed: dict[str, Code] = {}  # For the servers that the operator has restarted.
+        self._orders: list[Order] = []
+        self._readings: list[Reading] = []
+        self._has_changed_replay = False
+        super().__init__(servers, seed, **options)
+        self.clients_wait = True
+        self.checker.expects_divergence = self._release.changes_results
+
+    def _code(self, server: SimServer) -> Code:
+        return self._installed.get(server.id, self._release.old)
+
+    def _new_fsm(self, server: SimServer) -> Sessions:
+        return Sessions(build(self._code(server))[0]())
+
+    def written_anew(self, state: bytes) -> bytes:
+        return b""  # No class can load the snapshots of every release, so reads compare the states.
+
+    def _start(self, server: SimServer) -> None:
+        self._is_upgraded = False  # An upgraded cluster has no manifest during its first hour.
+        super()._start(server)
+        while server.is_serving and self.resolve(server.id) is None:
+            self.scheduler.sleep(0.0001)
+        if server.is_serving and (versions := self._gateway(server).versions):
+            versions.holds_migrations = self._release.is_held
+
+    def _gateway(self, server: SimServer) -> Gateway:
+        app = self._frontends[server.id].app
+        assert app is not None
+        return app.gateway
+
+    # -- calls and reads ---------------------------------------------------------------------------
+
+    def _spawn(self, server: SimServer, work: Callable[[], object]) -> None:
+        def run() -> None:
+            with suppress(RaftError):
+                work()
+
+        if server.is_serving and self.resolve(server.id):
+            self.askers.append(self.scheduler.spawn(f"user-{server.id}", run, server.group))
+
+    def new_order(self, rng: Random, code: Code, route: str) -> Order:
+        """Draw and record a call."""
+        id = len(self._orders) + 1
+        data, uses, price = draw_call(rng, code, id)
+        order = Order("", data, self.now, id=id, code=code, uses=uses, price=price, route=route)
+        order.error = OutcomeUnknownError("the caller has crashed")
+        self._orders.append(order)
+        self.records.writes.append(order)
+        return order
+
+    def call_on(self, server: SimServer, rng: Random) -> None:
+        """Start a call without a session, through the gateway of ``server`` or its ``Raft.apply``."""
+        route = rng.choice(["sessionless", "direct"])
+        self._spawn(
+            server, partial(self._call, server, self.new_order(rng, rng.choice(self.published), route))
+        )
+
+    def _call(self, server: SimServer, order: Order) -> None:
+        is_direct = order.route == "direct"
+        apply = partial(server.raft.apply, forward=True) if is_direct else self._gateway(server).apply
+        future: RaftFuture[Any] = apply(order.command, _TIMEOUT)
+        error = future.exception()
+        order.result, order.error, order.returned = None if error else future.result(), error, self.now
+
+    def _read(self, server: SimServer) -> None:
+        raft, shop, start = server.raft, server.fsm.fsm, (server.id, self._code(server), self.now)
+        rows, status = raft.read(lambda: (holder_of(shop).rows(), raft.status()), _TIMEOUT).result()
+        self._has_changed_replay |= status.changed_replay is not None
+        self._readings.append(Reading(*start, rows, any(type(shop).__name__ in p for p in status.problems)))
+
+    # -- the operator ------------------------------------------------------------------------------
+
+    def _run_final_checks(self, checks: FinalChecks, liveness: float) -> None:
+        release, servers = self._release, self._rng.sample(list(self.servers.values()), len(self.servers))
+        self.run_until(lambda: all(server.fsm.cluster_version == MAX_VERSION for server in servers))
+        self.clients_wait = False
+        self.run_until(
+            lambda: sum(order.error is None and order.route != "direct" for order in self._orders) > 1
+        )
+        self.scheduler.record("release", release.edit)
+        is_complete = self._deploy(servers)
+        if release.is_correct and not is_complete:
+            raise Violation("fit", f"a server reported a correct release, which was to {release.edit}")
+        if release.is_held and self._has_migration():
+            raise Violation("held", "the migration ran although the servers hold it")
+        if is_complete and release.is_rolled_back:
+            self._roll_out(servers, release.old)
+        elif release.is_correct:
+            self._activate(liveness)
+        if not release.ignores_reports and not release.changes_results:
+            self._repair()
+        self._stop_actors(liveness)
+        self._expect("a call did not return", liveness, lambda: all(task.ended for task in self.askers))
+        self._inspect()
+        self.check_history()
+
+    def _deploy(self, servers: list[SimServer]) -> bool:
+        """Deploy the new code, and return whether that has reached every server."""
+        release = self._release
+        absent = servers[-1:] if release.has_absentee and len(servers) > 2 else []
+        for server in absent:
+            self._take_down(server)
+            self.leader()
+            self.run(_PAUSE)
+        if release.is_quiet:
+            self.clients_wait = True
+            self.run(_PAUSE)
+        self.published.append(release.new)
+        is_complete = self._roll_out(servers, release.new)
+        self.clients_wait = False
+        for server in absent:
+            if not server.is_up:
+                self._bring_up(server, release.old)
+        return is_complete
+
+    def _roll_out(self, servers: list[SimServer], code: Code) -> bool:
+        for server in servers:
+            self._take_down(server)
+            self._bring_up(server, code)
+            if not self._inspect() and (not self._release.ignores_reports or self._is_diverged()):
+                return False
+        return True
+
+    def _take_down(self, server: SimServer) -> None:
+        if server.is_serving and self._rng.random() >= self._release.crash_rate and not self.is_on_disk:
+            self._spawn(server, lambda: server.raft.snapshot().result())  # As ``Server.stop`` does.
+            self.askers[-1].join()
+        self.crash(server)
+
+    def _bring_up(self, server: SimServer, code: Code) -> None:
+        """Start a server, which is used at once and may crash during its replay."""
+        self._installed[server.id] = code
+        self.scheduler.record("deploy", server.id, "new" if code is self._release.new else "old")
+        server.fsm_delay = self._rng.choice([0, _SLOW_APPLY])
+        self._start(server)
+        if self._rng.random() < self._release.crash_rate / 3:
+            self.run(self._rng.random() * _PAUSE)
+            self.crash(server)
+            self._start(server)
+        self._spawn(server, partial(self._read, server))
+        for _ in range(0 if self.clients_wait else 2):
+            self.call_on(server, self._rng)
+        if (leader := self.current_leader()) and self._rng.random() < 0.4:
+            self._spawn(leader, lambda: leader.raft.leadership_transfer(server.id).result())
+
+    def _activate(self, timeout: float) -> None:
+        """Migrate during an election, and check that all calls of the new release work after a full restart."""
+        new, leader = self._release.new, self.leader()
+        if new.previous:
+            for server in self.servers.values():
+                server.fsm_delay = 5 * _SLOW_APPLY
+            self._spawn(leader, lambda: self._gateway(leader).migrate(_TIMEOUT).result())
+            with suppress(TimeoutError):
+                self.run_until(self._has_migration, self._rng.random() * _TIMEOUT)
+        for server in self._rng.choice([[leader], list(self.servers.values())]):
+            self.crash(server)
+            self._bring_up(server, new)
+        self._inspect()
+        unused = new.features
+
+        def use_all(actor: Actor) -> None:
+            while unused and actor is self.actors[0]:
+                order = self.new_order(self._rng, new, "session")
+                actor._finish([(order, actor.client.apply(order.command))])
+                unused.difference_update(() if order.error else order.uses)
+                actor.runtime.sleep(_PAUSE if order.error else 0)
+
+        def is_migrated() -> bool:
+            leader = self.leader()
+            self._spawn(leader, lambda: self._gateway(leader).migrate(_TIMEOUT).result())
+            self._spawn(leader, partial(self._read, leader))
+            return MIGRATED in self._readings[-1].rows
+
+        if new.previous:
+            self._expect("the state was not migrated", timeout, is_migrated)
+        self._on_clients("a call of the new release did not work", timeout, use_all)
+
+    def _repair(self) -> None:
+        """Check that a quorum has survived, and that the other release runs on each server that has not."""
+        release, stopped = self._release, [s for s in self.servers.values() if not s.is_serving]
+        if 2 * len(stopped) >= len(self.servers) > 2:
+            raise Violation("stopped", "no quorum remains, although the rollout ended at the first report")
+        for server in stopped:
+            self.crash(server)
+            self._bring_up(server, release.new if self._code(server) is release.old else release.old)
+
+    def revive_all(self) -> None:
+        """Do nothing, because only other code can revive a server that its release has stopped."""
+
+    # -- checks ------------------------------------------------------------------------------------
+
+    def _inspect(self) -> bool:
+        """Read on every server that is up, and return whether they all run and report no problem."""
+        self.run(_PAUSE)
+        servers, first, count = (
+            [s for s in self.servers.values() if s.is_up],
+            len(self.askers),
+            len(self._readings),
+        )
+        for server in servers:
+            server.fsm_delay = 0
+            self._spawn(server, partial(self._read, server))
+        for task in self.askers[first:]:
+            task.join()
+        if self._release.changes_results:
+            self.run(_PAUSE)
+        for server in servers:
+            self._check_stop(server)
+        self.check_history()
+        has_problems = any(reading.has_problems for reading in self._readings[count:])
+        return all(server.is_serving for server in servers) and not has_problems and not self._is_diverged()
+
+    def _is_diverged(self) -> bool:
+        return self._has_changed_replay or bool(self.checker._divergences)
+
+    def _has_migration(self) -> bool:
+        return any(typed_version(log.data) > 1 for log in self.checker.committed)
+
+    def crash(self, server: SimServer | str, power_loss: bool = False) -> None:
+        """Check that the server has not stopped without a reason, and then kill it."""
+        self._check_stop(self._server(server))
+        super().crash(server, power_loss)
+
+    def _check_stop(self, server: SimServer) -> None:
+        release, failure = self._release, server.boot_error or (server.raft and server.raft.failure)
+        if not failure or self._is_diverged():
+            return
+        if self._code(server) is release.new:
+            may_stop = release.loses_something
+        else:  # The cluster may leave old code behind only while its server is down or runs the new code.
+            logged = [o for o in self._orders if o.command in self.checker.observed.command_indexes]
+            is_behind = self._has_migration() or any(o.uses - release.old.features for o in logged)
+            may_stop = server.id in self._installed and is_behind
+        if not may_stop:
+            raise Violation("stopped", f"{server.id} stopped although its code fits the state: {failure}")
+
+    def check_history(self) -> None:
+        for order in self._orders:
+            self._release.check_outcome(order)
+        for reading in self._readings:
+            self._release.check_reading(reading, self._orders, self._is_diverged())

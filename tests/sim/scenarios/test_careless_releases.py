@@ -1,0 +1,60 @@
+"""The short seeds of the releases workload, and single deployments on their cluster."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from pyraft import ConfigError
+from pyraft.testing.releases.careless import CarelessCluster
+from pyraft.testing.releases.edits import EDITS, Code, draw_call
+from pyraft.testing.scenario import FaultSpec, Scenario, draw_scenario, run_scenario
+
+OLD = Code(is_sqlite=False)
+SECOND = OLD._replace(previous=OLD, has_migrate=True)
+
+
+def careless(seed):
+    return draw_scenario(seed, workload="releases", long=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2 * len(EDITS)))
+def test_every_edit_passes(seed):
+    assert run_scenario(careless(seed)).failure is None
+
+
+@pytest.mark.parametrize("seed", [10, 11], ids=["memory", "sqlite"])
+def test_saved_scenario_is_reproducible(seed):
+    first, second = run_scenario(careless(seed)), run_scenario(Scenario.from_json(careless(seed).to_json()))
+
+    assert first.operations > 5
+    assert first.digest == second.digest
+
+
+def test_other_faults_are_rejected():
+    with pytest.raises(ConfigError, match="use a long seed"):
+        run_scenario(replace(careless(0), faults=(FaultSpec("crash"),)))
+
+
+@pytest.fixture
+def cluster():
+    cluster = CarelessCluster(3, 0)
+    cluster._release = cluster._release._replace(is_held=False, crash_rate=0)
+    cluster.run_until(
+        lambda: all(server.fsm.fsm._replicated.manifests for server in cluster.servers.values())
+    )
+    yield cluster
+    cluster._stop_threads()
+
+
+def deploy(cluster, code, ids=("n1", "n2", "n3")):
+    for id in ids:
+        cluster._installed[id] = code
+        cluster.restart(id)
+
+
+def call_directly(server, code):
+    return server.raft.apply(draw_call(Random(0), code, 1)[0], forward=True)
