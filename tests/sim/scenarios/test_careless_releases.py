@@ -58,3 +58,10 @@ def deploy(cluster, code, ids=("n1", "n2", "n3")):
 
 def call_directly(server, code):
     return server.raft.apply(draw_call(Random(0), code, 1)[0], forward=True)
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_direct_call_of_an_unknown_command_is_rejected(cluster):
+    future = call_directly(cluster.leader(), OLD._replace(commands=("reserve",)))
+
+    assert future.exception(10).kind == "ClassVersionTooLow"

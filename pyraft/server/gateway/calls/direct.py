@@ -65,7 +65,7 @@ class DirectCalls:
         """Submit the waiting calls in order. The future ``check`` has the refusals of the first ``checked``."""
         while True:
             data, deadline, future, submit = self._waiting[0]  # It stays, or a new call would overtake it.
-            is_new, error = self._versions.is_new(data), check and check.exception()
+            is_new, error = self._versions.is_new(data), None if check is None else check.exception()
             lacks_leader = isinstance(error, ReadTimeoutError) and self._runtime.now() < deadline
             if is_new and (checked <= 0 or lacks_leader):
                 with self._lock:
