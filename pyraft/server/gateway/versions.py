@@ -102,6 +102,7 @@ class ClusterVersions:
         self.manifests = Manifests(raft, sessions, runtime, self._surveyor)
         self._clock = ClockRepair(raft, sessions, runtime, self._surveyor)
         self._first_manifest: RaftFuture[Any] | None = None
+        self._has_caught_up = False
         self._lock = runtime.lock()
         self._attempts: dict[tuple[Features, bool], RaftFuture[Any]] = {}  # The attempts in progress.
         self._first_attempts: dict[bool, RaftFuture[Any]] = {}  # By whether the state was unprotected.
@@ -253,7 +254,9 @@ class ClusterVersions:
     def is_new(self, command: bytes) -> bool:
         """Return whether a call that bypasses ``admit`` needs ``check_direct``."""
         if self.manifests.current is None:
-            return False
+            # A server that is still replaying its log cannot tell whether the state has a manifest.
+            may_have_one = self.manifests.is_enabled or not self._has_caught_up
+            return may_have_one and call_in(self._sessions, command) is not None
         return bool(required_class_version(self._sessions, command) or self.manifests.refusal(command))
 
     def check_direct(self, commands: Sequence[bytes]) -> RaftFuture[list[bytes | None]]:
@@ -261,6 +264,18 @@ class ClusterVersions:
 
         A call of a higher class version migrates the state by itself, without a trial, even if a member is down.
         """
+
+        def start(caught_up: RaftFuture[Any]) -> Any:
+            if not isinstance(caught_up.exception(), UnsupportedProtocolError):  # See ``_check_caught_up``.
+                caught_up.result()
+            self._has_caught_up = True
+            return self._check_direct(commands) if self.manifests.is_enabled else [None] * len(commands)
+
+        if self.manifests.is_enabled:
+            return self._check_direct(commands)
+        return self._then(self._raft.read_index(PROBE_TIMEOUT), start)
+
+    def _check_direct(self, commands: Sequence[bytes]) -> RaftFuture[list[bytes | None]]:
         versions = [required_class_version(self._sessions, command) for command in commands]
         calls = [call for command in commands if (call := call_in(self._sessions, command))]
 

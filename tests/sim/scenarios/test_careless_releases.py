@@ -65,3 +65,14 @@ def test_direct_call_of_an_unknown_command_is_rejected(cluster):
     future = call_directly(cluster.leader(), OLD._replace(commands=("reserve",)))
 
     assert future.exception(10).kind == "ClassVersionTooLow"
+
+
+@pytest.mark.parametrize("code", [OLD._replace(commands=("reserve",)), SECOND], ids=["command", "version"])
+def test_direct_call_is_checked_before_the_replay_reaches_the_manifest(cluster, code):
+    cluster.servers["n1"].fsm_delay = 0.5
+    deploy(cluster, code, ["n1"])
+
+    error = call_directly(cluster.servers["n1"], code).exception(30)
+
+    assert all(server.is_serving for server in cluster.servers.values())
+    assert error.kind == "ClassVersionTooLow"
