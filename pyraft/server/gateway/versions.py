@@ -293,7 +293,10 @@ class ClusterVersions:
                 prepared.result()
             too_early = None if error is None else version_too_low(error)
             pairs = zip(commands, versions, strict=True)
-            return [too_early if version else self.manifests.refusal(command) for command, version in pairs]
+            return [
+                too_early if version and too_early else self.manifests.refusal(command)
+                for command, version in pairs
+            ]
 
         def survey_if_needed(updated: RaftFuture[None]) -> RaftFuture[None] | None:
             updated.result()

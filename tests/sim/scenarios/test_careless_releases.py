@@ -76,3 +76,12 @@ def test_direct_call_is_checked_before_the_replay_reaches_the_manifest(cluster, 
 
     assert all(server.is_serving for server in cluster.servers.values())
     assert error.kind == "ClassVersionTooLow"
+
+
+def test_direct_call_that_migrates_needs_a_command_that_the_members_have(cluster):
+    deploy(cluster, SECOND)
+
+    error = call_directly(cluster.leader(), SECOND._replace(commands=("reserve",))).exception(30)
+
+    assert error.kind == "ClassVersionTooLow"
+    assert call_directly(cluster.leader(), SECOND).exception(30) is None

@@ -24,7 +24,15 @@ from ....store.calls import MIGRATE, Call
 from ....store.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
 from ....store.dispatch import call_in, class_versions
 from ....store.domain.machine import describe_code, is_machine, manifest_of, unusable_terms
-from ....store.domain.manifest import Manifest, Term, checksum, pack_manifests, unpack_manifests, used_terms
+from ....store.domain.manifest import (
+    Manifest,
+    Term,
+    checksum,
+    missing_terms,
+    pack_manifests,
+    unpack_manifests,
+    used_terms,
+)
 from ....store.internals import SessionsInternals, set_manifests
 from ....store.versions import MANIFESTS
 from ..futures import chain
@@ -79,10 +87,15 @@ class Manifests:
     def refusal(self, command: bytes) -> bytes | None:
         """Return the encoded result of a command that the manifest or this member's code rules out, or None."""
         call, manifest = call_in(self._owner, command), self.current
-        term = None if call is None else next(unusable_terms(self._owner, call), None)
-        if call is None or manifest is None or term is None:
+        if call is None or manifest is None:
             return None
-        error = manifest.refusal(call, class_versions(self._owner)[0], term)
+        version, terms = class_versions(self._owner)[0], unusable_terms(self._owner, call)
+        if call.version > version and call.name != MIGRATE:  # It would run after its own migration.
+            manifest = self._owner._replicated.manifests.get(call.version) or Manifest()
+            terms = missing_terms(call, manifest.active)
+        if (term := next(terms, None)) is None:
+            return None
+        error = manifest.refusal(call, version, term)
         ids, is_unknown = self._lacking.get(term, ([], False))
         if error.kind != TOO_EARLY or not ids:
             return pack_refusal(error)
