@@ -54,6 +54,7 @@ from .manifest import Manifest, Term, is_default, missing_terms, unpack_manifest
 from .schema import Schema, Types
 from .validated_defaults import decode_at
 from .values import TypeTable, UnknownTypeError
+from .values import TypeTable, UnknownTypeError, field_names
 
 _log = logging.getLogger(__name__)
 
@@ -466,12 +467,20 @@ def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, 
     for each in all_versions(owner):
         if (schema := each.__pyraft_schema__).version == version:
             return {
-                "terms": sorted(class_terms(schema), key=pack),
+                "terms": sorted({*class_terms(schema), *_default_terms(schema.types)}, key=pack),
                 "lacks": lacking_terms(schema, terms),
                 "attributes": each._replicated.attribute_names(each),
                 "sources": dict(sorted(schema.sources.items())),
             }
     return {"lacks": terms}
+
+
+def _default_terms(types: TypeTable) -> Iterator[Term]:
+    """Yield the defaults of all fields, which keep calls working on code that has dropped such a field."""
+    for kind, name in types.names.items():
+        if kind not in types.codecs and field_names(kind):
+            for field, plain in types.defaults(kind, "storage").items():
+                yield "default", name, field, pack(plain)
 
 
 def check_data_is_visible(fsm: Any) -> None:

@@ -85,3 +85,11 @@ def test_direct_call_that_migrates_needs_a_command_that_the_members_have(cluster
 
     assert error.kind == "ClassVersionTooLow"
     assert call_directly(cluster.leader(), SECOND).exception(30) is None
+
+
+def test_default_of_a_field_is_accepted_by_code_without_the_field(cluster):
+    deploy(cluster, OLD._replace(fields=()), ["n1"])
+    calls = (draw_call(Random(seed), OLD, 1) for seed in range(100))
+    data = next(data for data, uses, _ in calls if "wrapping" not in uses)
+
+    assert cluster.servers["n1"].raft.apply(data, forward=True).exception(30) is None
