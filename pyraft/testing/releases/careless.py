@@ -21,11 +21,11 @@ from ..service.cluster import ServiceCluster
 from ..sim.server import SimServer
 from ..sim.violation import Violation
 from .edits import MIGRATED, Code, build, draw_call
-from .oracle import Order, Reading, Release
+from .oracle import Order, Reading, Release, find_difference
 
 # Virtual seconds.
 _TIMEOUT = 2.0
-_PAUSE = 0.3  # Long enough for a few calls, and for the heartbeats that compare outcomes.
+_PAUSE = 0.3  # Long enough for a few calls.
 _SLOW_APPLY = 0.02  # For each entry, so that an election can end before a replay does.
 
 
@@ -151,7 +151,6 @@ class CarelessCluster(ServiceCluster):
         if not release.ignores_reports and not release.changes_results:
             self._repair()
         self._stop_actors(liveness)
-        self._expect("a call did not return", liveness, lambda: all(task.ended for task in self.askers))
         self._inspect()
         self.check_history()
 
@@ -253,23 +252,23 @@ class CarelessCluster(ServiceCluster):
     def _inspect(self) -> bool:
         """Read on every server that is up, and return whether they all run and report no problem."""
         self.run(_PAUSE)
-        servers, first, count = (
-            [s for s in self.servers.values() if s.is_up],
-            len(self.askers),
-            len(self._readings),
-        )
+        servers = [server for server in self.servers.values() if server.is_up]
         for server in servers:
             server.fsm_delay = 0
+        self._await_calls()  # A call that was admitted before a restart may still activate something.
+        count = len(self._readings)
+        for server in servers:
             self._spawn(server, partial(self._read, server))
-        for task in self.askers[first:]:
-            task.join()
-        if self._release.changes_results:
-            self.run(_PAUSE)
+        self._await_calls()
         for server in servers:
             self._check_stop(server)
         self.check_history()
-        has_problems = any(reading.has_problems for reading in self._readings[count:])
-        return all(server.is_serving for server in servers) and not has_problems and not self._is_diverged()
+        healthy = sum(not reading.has_problems for reading in self._readings[count:])
+        return healthy == len(servers) and not self._is_diverged()
+
+    def _await_calls(self) -> None:
+        tasks = list(self.askers)
+        self.run_until(lambda: all(task.ended for task in tasks))
 
     def _is_diverged(self) -> bool:
         return self._has_changed_replay or bool(self.checker._divergences)
@@ -299,4 +298,9 @@ class CarelessCluster(ServiceCluster):
         for order in self._orders:
             self._release.check_outcome(order)
         for reading in self._readings:
-            self._release.check_reading(reading, self._orders, self._is_diverged())
+            self._release.check_fit(reading, self._orders)
+            if difference := find_difference(reading, self._orders):
+                try:
+                    self.run_until(self._is_diverged, _TIMEOUT)
+                except TimeoutError:
+                    raise Violation("acknowledged", f"{difference}, and no server reported that") from None

@@ -120,17 +120,25 @@ class Release(NamedTuple):
             return {TOO_EARLY, TOO_LATE}
         return {TOO_EARLY if order.code is new else TOO_LATE}
 
-    def check_reading(self, reading: Reading, orders: Sequence[Order], is_reported: bool) -> None:
-        """Raise Violation if a server hid that its code does not fit, or that its rows contradict an outcome."""
-        server, code, called, rows, has_problems = reading
-        acknowledged = [order for order in orders if order.error is None and order.returned < called]
-        is_behind = code is self.old and any(order.uses - code.features for order in acknowledged)
-        if (is_behind or (code is self.new and self.is_misfit)) and not has_problems:
-            raise Violation("fit", f"{server} served a read without reporting that its code does not fit")
-        if is_reported:
-            return
-        if missing := [order.result for order in acknowledged if order.result not in rows]:
-            raise Violation("acknowledged", f"{server} lacks the rows {missing} at {called:.3f} s")
-        possible = {o.id for o in orders if not isinstance(o.error, NotAppliedError | CommandFailedError)}
-        if len({row // ROW_SCALE for row in rows} & {*possible, MIGRATED}) < len(rows):
-            raise Violation("exactly once", f"{server} has a repeated or a rejected row among {rows}")
+    def check_fit(self, reading: Reading, orders: Sequence[Order]) -> None:
+        """Raise Violation if a server served a read without reporting that its code does not fit."""
+        is_behind = any(order.uses - self.old.features for order in _acknowledged(reading, orders))
+        if (self.is_misfit if reading.code is self.new else is_behind) and not reading.has_problems:
+            raise Violation(
+                "fit", f"{reading.server} served a read without reporting that its code does not fit"
+            )
+
+
+def _acknowledged(reading: Reading, orders: Sequence[Order]) -> list[Order]:
+    return [order for order in orders if order.error is None and order.returned < reading.called]
+
+
+def find_difference(reading: Reading, orders: Sequence[Order]) -> str | None:
+    """Describe how the rows of a server contradict what callers were told, if they do."""
+    server, rows = f"{reading.server} at {reading.called:.3f} s", reading.rows
+    if missing := [order.result for order in _acknowledged(reading, orders) if order.result not in rows]:
+        return f"{server} lacked the rows {missing}"
+    possible = {o.id for o in orders if not isinstance(o.error, NotAppliedError | CommandFailedError)}
+    if len({row // ROW_SCALE for row in rows} & {*possible, MIGRATED}) < len(rows):
+        return f"{server} had a repeated or a rejected row among {rows}"
+    return None
