@@ -159,11 +159,9 @@ class Runner:
         record = self.records[name]
         if record.calm is None and self._has_time():
             record.calm = self._is_calm(name)
-        # The releases workload has no short scenarios.
-        short_end = 0 if self._mutants[name].workload == "releases" else self._short_seeds
         while record.is_open and self._has_time():
-            if record.tried_short < short_end and record.seconds < self._limit_each / 2:
-                seeds = range(record.tried_short, short_end)
+            if record.tried_short < self._short_seeds and record.seconds < self._limit_each / 2:
+                seeds = range(record.tried_short, self._short_seeds)
                 record.tried_short = self._try_seeds(name, "short", seeds, self._limit_each / 2)
             elif record.tried < end and record.seconds < self._limit_each:
                 seeds = range(record.tried, min(end, record.tried + 5))
