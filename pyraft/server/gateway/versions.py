@@ -160,11 +160,17 @@ class ClusterVersions:
             return None
         preferred = max(map(preferred_version, commands), default=INITIAL_VERSION)
         attempt = self.require(Features(version, store=lacks_store), preferred)
-        return (
-            attempt
-            if class_version == 1
-            else self._then(attempt, partial(self._migrate, commands, class_version))
-        )
+        if class_version == 1:
+            return attempt
+        attempt = self._then(attempt, partial(self._record_defaults, commands))
+        return self._then(attempt, partial(self._migrate, commands, class_version))
+
+    def _record_defaults(self, commands: Sequence[bytes], raised: RaftFuture[Any]) -> RaftFuture[Any] | None:
+        """Update the manifest if a compatible call might need the migration only for the default of a parameter."""
+        raised.result()
+        calls = (call_in(self._sessions, command) for command in commands if not self._form(command))
+        is_compatible = any(call and call.compatible_with <= self._enabled().class_version for call in calls)
+        return self.manifests.update() if is_compatible and self.manifests.is_enabled else None
 
     def is_holding(self) -> bool:
         """Return whether a new command must pass through ``hold`` before ``admit``."""

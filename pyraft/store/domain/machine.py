@@ -466,13 +466,24 @@ def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, 
     owner._replicated.attach(owner)
     for each in all_versions(owner):
         if (schema := each.__pyraft_schema__).version == version:
+            declared = {*class_terms(schema), *_default_terms(schema.types), *_later_defaults(owner, schema)}
             return {
-                "terms": sorted({*class_terms(schema), *_default_terms(schema.types)}, key=pack),
+                "terms": sorted(declared, key=pack),
                 "lacks": lacking_terms(schema, terms),
                 "attributes": each._replicated.attribute_names(each),
                 "sources": dict(sorted(schema.sources.items())),
             }
     return {"lacks": terms}
+
+
+def _later_defaults(owner: Machine, schema: Schema) -> Iterator[Term]:
+    """Yield the defaults of the parameters that compatible later versions add, whose callers already send them."""
+    for each in all_versions(owner):
+        if (later := each.__pyraft_schema__).compatible_with <= schema.version < later.version:
+            for term in class_terms(later):
+                spec = find_method(schema.cls, term[1], "command")
+                if term[0] == "argument" and spec is not None and term[2] >= len(spec.parameters):
+                    yield term
 
 
 def _default_terms(types: TypeTable) -> Iterator[Term]:

@@ -93,3 +93,15 @@ def test_default_of_a_field_is_accepted_by_code_without_the_field(cluster):
     data = next(data for data, uses, _ in calls if "wrapping" not in uses)
 
     assert cluster.servers["n1"].raft.apply(data, forward=True).exception(30) is None
+
+
+@pytest.mark.parametrize("through", ["n1", "n2"])
+def test_default_of_a_later_version_needs_no_migration(cluster, through):
+    code = SECOND._replace(parameters=("tip", "gift"))
+    deploy(cluster, code, ["n1"])
+    calls = (draw_call(Random(seed), code, 1) for seed in range(100))
+    by_use = {1 in uses: data for data, uses, _ in calls}
+    gateway = cluster._gateway(cluster.servers[through])
+
+    assert gateway.apply(by_use[False], 20).exception(30) is None
+    assert gateway.apply(by_use[True], 20).exception(30).kind == "ClassVersionTooLow"
