@@ -10,6 +10,7 @@ from typing import Any
 
 from ...errors import ConfigError, OutcomeUnknownError, RaftError
 from ...futures import RaftFuture
+from ...raft import Raft
 from ...server.gateway.gateway import Gateway
 from ...store import Sessions
 from ...store.calls import typed_version
@@ -65,6 +66,7 @@ class CarelessCluster(ServiceCluster):
         self._has_changed_replay = False
         super().__init__(servers, seed, **options)
         self.clients_wait = True
+        setattr(self.checker, "started", self._check_start)  # noqa: B010
         self.checker.expects_divergence = self._release.changes_results
 
     def _code(self, server: SimServer) -> Code:
@@ -281,18 +283,23 @@ class CarelessCluster(ServiceCluster):
         self._check_stop(self._server(server))
         super().crash(server, power_loss)
 
-    def _check_stop(self, server: SimServer) -> None:
-        release, failure = self._release, server.boot_error or (server.raft and server.raft.failure)
-        if not failure or self._is_diverged():
-            return
+    def _may_stop(self, server: SimServer) -> bool:
+        release = self._release
         if self._code(server) is release.new:
-            may_stop = release.loses_something
-        else:  # The cluster may leave old code behind only while its server is down or runs the new code.
-            logged = [o for o in self._orders if o.command in self.checker.observed.command_indexes]
-            is_behind = self._has_migration() or any(o.uses - release.old.features for o in logged)
-            may_stop = server.id in self._installed and is_behind
-        if not may_stop:
+            return release.loses_something
+        # The cluster may leave old code behind only while its server is down or runs the new code.
+        logged = [order for order in self._orders if order.command in self.checker.observed.command_indexes]
+        is_behind = self._has_migration() or any(order.uses - release.old.features for order in logged)
+        return is_behind and server.id in self._installed
+
+    def _check_stop(self, server: SimServer) -> None:
+        failure = server.boot_error or (server.raft and server.raft.failure)
+        if failure and not self._may_stop(server) and not self._is_diverged():
             raise Violation("stopped", f"{server.id} stopped although its code fits the state: {failure}")
+
+    def _check_start(self, server: SimServer, raft: Raft) -> None:
+        if not self._may_stop(server):  # Code that cannot load the newest snapshot tries an older one.
+            self.checker.shutdowns.check_started(server, raft)
 
     def check_history(self) -> None:
         for order in self._orders:
