@@ -435,7 +435,7 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
     scenario = replace(scenario, servers=servers or drawn_servers, preempt_lines=0.0, short=True)
     if scenario.workload == "releases":
         timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.2)
-        scenario = replace(scenario, config=scenario.config | timeouts, clients=(ClientSpec(8.0),) * 2)
+        scenario = replace(scenario, config=scenario.config | timeouts, clients=(ClientSpec(12.0),) * 2)
         return replace(scenario, servers=servers or (5 if roll < 0.1 else 3), seconds=0.5, faults=())
     if roll < (0.4 if is_service else _EXCERPT_PROBABILITY):
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)

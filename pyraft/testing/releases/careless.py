@@ -26,7 +26,7 @@ from .oracle import Order, Reading, Release, find_difference
 
 # Virtual seconds.
 _TIMEOUT = 2.0
-_PAUSE = 0.3  # Long enough for a few calls.
+_PAUSE = 0.15  # Long enough for a few calls.
 _SLOW_APPLY = 0.02  # For each entry, so that an election can end before a replay does.
 
 

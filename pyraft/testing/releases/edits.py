@@ -91,7 +91,7 @@ class _InSqlite(SqliteFSM):
         return [row[0] for row in self.reader().execute("SELECT * FROM shop ORDER BY rowid")]
 
     def append(self, row: int) -> int:
-        self.db.execute(f"INSERT INTO shop ({self.stored[0]}) VALUES (?)", (row,))
+        self.db.execute(f"INSERT INTO shop ({self.stored[0]}) VALUES (?)", (row,))  # noqa: S608
         return row
 
     def convert(self, old: Any) -> None:
@@ -110,7 +110,7 @@ def build(code: Code) -> tuple[Any, Any, Any]:
     signature = ", ".join(["self", "order", *(f"{name}=0" for name in code.parameters)])
     price = " + ".join([str(code.fee), *code.parameters, *(f"order.{name}" for name in code.fields)])
     for name in code.commands:
-        exec(f"def {name}({signature}): return self.append(order.id * {ROW_SCALE} + {price})", {}, body)
+        exec(f"def {name}({signature}): return self.append(order.id * {ROW_SCALE} + {price})", {}, body)  # noqa: S102
         body[name] = command(body[name])
     if code.has_migrate:
         body["migrate"] = base.convert
