@@ -153,6 +153,8 @@ class CarelessCluster(ServiceCluster):
         if not release.ignores_reports and not release.changes_results:
             self._repair()
         self._stop_actors(liveness)
+        # The finalizer of an open client would keep the whole cluster in memory.
+        self._on_clients("a client did not close", liveness, Actor.close)
         self._inspect()
         self.check_history()
 
