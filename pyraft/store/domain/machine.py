@@ -456,9 +456,9 @@ def adopt_manifests(fsm: Any, packed: bytes) -> None:
         fsm._replicated.review(fsm)
 
 
-def manifest_of(owner: Machine) -> Manifest | None:
-    """Return the manifest of the state's class version, if it has one. Thread-safe."""
-    return owner._replicated.manifests.get(class_version(owner))
+def manifest_of(owner: Machine, version: int = 0) -> Manifest | None:
+    """Return the manifest of ``version``, by default the state's class version, if it has one. Thread-safe."""
+    return owner._replicated.manifests.get(version or class_version(owner))
 
 
 def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, Any]:

@@ -91,7 +91,7 @@ class Manifests:
             return None
         version, terms = class_versions(self._owner)[0], unusable_terms(self._owner, call)
         if call.version > version and call.name != MIGRATE:  # It would run after its own migration.
-            manifest = self._owner._replicated.manifests.get(call.version) or Manifest()
+            manifest = manifest_of(self._owner, call.version) or Manifest()
             terms = missing_terms(call, manifest.active)
         if (term := next(terms, None)) is None:
             return None
