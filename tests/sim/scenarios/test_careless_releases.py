@@ -89,6 +89,7 @@ def test_direct_call_that_migrates_needs_a_command_that_the_members_have(cluster
 
 def test_default_of_a_field_is_accepted_by_code_without_the_field(cluster):
     deploy(cluster, OLD._replace(fields=()), ["n1"])
+    cluster.servers["n1"].raft.read_index(30).result()
     calls = (draw_call(Random(seed), OLD, 1) for seed in range(100))
     data = next(data for data, uses, _ in calls if "wrapping" not in uses)
 
