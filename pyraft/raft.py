@@ -519,8 +519,8 @@ class Raft(Generic[_FSM_co]):
         if timeout is not None:  # Like the condition above, this one saves a function call per command.
             timeout = checked_timeout(timeout)
         if self._guard is not None and is_guarded and (forward or self._state.role is _LEADER):
-            submit = partial(self._propose, type, data, extensions, timeout, future, forward, False)
-            self._guard(data, extensions, timeout, future, submit)
+            submit = partial(self._submit_guarded, type, (extensions, timeout, future, forward, False))
+            self._guard(data, extensions, timeout, forward, future, submit)
             return
         if forward:
             command = Command(data, extensions, self._runtime.now(), timeout, future)
@@ -536,6 +536,9 @@ class Raft(Generic[_FSM_co]):
             self._proposals.put((type, data, extensions, future), timeout)
         except RaftError as error:
             future.try_set_exception(error)
+
+    def _submit_guarded(self, type: LogType, rest: tuple[Any, ...], data: bytes) -> None:
+        self._propose(type, data, *rest)
 
     def _rejection_error(self) -> RaftError:
         if self._state.role is RaftState.SHUTDOWN:
@@ -1479,9 +1482,9 @@ class RaftInternals:
         return future
 
     def guard_proposals(self, guard: Callable[..., None] | None) -> None:
-        """Pass the application's commands and barriers through ``guard``, which must not block.
+        """Pass the application's commands and barriers through ``guard``.
 
-        It receives the data, the extensions, the timeout, the future, and a function that submits the entry.
+        It receives the data, the extensions, the timeout, ``forward``, the future, and a function that submits data.
         """
         self._raft._guard = guard
 

@@ -159,7 +159,7 @@ class Gateway:
         self._join_handler = JoinHandler(raft, self._runtime)
         RaftInternals(raft).request_commits_while(self.requests.has_watchers)
         if isinstance(fsm, Sessions) and self.versions is not None and is_machine(fsm.fsm):
-            self._internals.guard_proposals(DirectCalls(fsm, self.versions, self._runtime))
+            self._internals.guard_proposals(DirectCalls(raft, fsm, self.versions, self._runtime))
         raft.answer_with(self._handle_rpc)
 
     def close(self) -> None:

@@ -56,6 +56,8 @@ def class_terms(schema: Schema) -> set[Term]:
         elif is_model_type(kind):
             terms.add(("record", name, *sorted(field_names(kind))))
             terms.update(("field", name, field) for field in field_names(kind))
+            defaults = schema.types.defaults(kind, "storage")
+            terms.update(("default", name, field, pack(plain)) for field, plain in defaults.items())
     return terms
 
 

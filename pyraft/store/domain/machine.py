@@ -54,7 +54,6 @@ from .manifest import Manifest, Term, is_default, missing_terms, unpack_manifest
 from .schema import Schema, Types
 from .validated_defaults import decode_at
 from .values import TypeTable, UnknownTypeError
-from .values import TypeTable, UnknownTypeError, field_names
 
 _log = logging.getLogger(__name__)
 
@@ -466,7 +465,7 @@ def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, 
     owner._replicated.attach(owner)
     for each in all_versions(owner):
         if (schema := each.__pyraft_schema__).version == version:
-            declared = {*class_terms(schema), *_default_terms(schema.types), *_later_defaults(owner, schema)}
+            declared = {*class_terms(schema), *_later_defaults(owner, schema)}
             return {
                 "terms": sorted(declared, key=pack),
                 "lacks": lacking_terms(schema, terms),
@@ -484,14 +483,6 @@ def _later_defaults(owner: Machine, schema: Schema) -> Iterator[Term]:
                 spec = find_method(schema.cls, term[1], "command")
                 if term[0] == "argument" and spec is not None and term[2] >= len(spec.parameters):
                     yield term
-
-
-def _default_terms(types: TypeTable) -> Iterator[Term]:
-    """Yield the defaults of all fields, which keep calls working on code that has dropped such a field."""
-    for kind, name in types.names.items():
-        if kind not in types.codecs and field_names(kind):
-            for field, plain in types.defaults(kind, "storage").items():
-                yield "default", name, field, pack(plain)
 
 
 def check_data_is_visible(fsm: Any) -> None:

@@ -112,9 +112,7 @@ class Release(NamedTuple):
         old, new = self.old, self.new
         if self.changes_results:
             return {"OperationalError"}
-        # ``Raft.apply`` does not convert a call for the previous class version.
-        needs_version = new.compatible_with > 1 or (order.route == "direct" and order.code.previous)
-        if order.uses <= old.features & new.features and not needs_version:
+        if order.uses <= old.features & new.features and new.compatible_with == 1:
             return set()
         if not new.previous and (self.is_misfit or self.is_rolled_back):
             return {TOO_EARLY, TOO_LATE}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from dataclasses import field, make_dataclass
+from dataclasses import field, make_dataclass, replace
 from datetime import time
 from enum import Enum, Flag
 from io import BytesIO
@@ -20,6 +20,7 @@ from pyraft.store.dispatch import class_versions, differences, try_migration
 from pyraft.store.replicated import UpdateNeededError
 from tests.support.deployments import Deployment
 from tests.support.gateways import followers
+from tests.support.simulated import QUICK
 
 Color, Mode = Enum("Color", "RED BLUE"), Flag("Mode", "READ WRITE")
 Item = make_dataclass("Item", ["id", ("color", Color, field(default=Color.BLUE))], frozen=True)
@@ -293,3 +294,21 @@ def test_migration_without_a_version_is_reported_unless_a_subclass_states_one():
 
     with deployed(Old, Forgotten, Stated) as sim:
         assert ["version=2" in text for text in problems(sim)] == [True, False, False]
+
+
+def test_burst_behind_a_new_command_waits_for_space_as_usual(monkeypatch):
+    monkeypatch.setattr("tests.support.deployments.QUICK", replace(QUICK, max_proposals=4))
+    with deployed(Old, New, New, New) as sim:
+        calls = [sim.cluster.leader().raft.apply(encode_call(New.bump)) for _ in range(40)]
+
+        assert [sim.wait(call) for call in calls] == list(range(1, 41))
+
+
+@pytest.mark.parametrize("send", ROUTES.values(), ids=ROUTES)
+def test_compatible_call_works_before_the_migration(send):
+    class Second(Old, version=2, previous=Old, compatible_with=1):
+        def migrate(self, old): ...
+
+    with deployed(Old, Second, Second) as sim:
+        assert send(sim, Second.add, 1) == 1
+        assert problems(sim) == [""] * 3

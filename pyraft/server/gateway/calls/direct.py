@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
-from ....errors import NotAppliedError, ReadTimeoutError
+from ....errors import EnqueueTimeoutError, NotAppliedError, ReadTimeoutError, WouldDeadlockError
 from ....futures import RaftFuture
+from ....raft import Raft
 from ....runtime import Runtime
 from ....store import Sessions
 from ....store.codec import read_answer
@@ -20,54 +23,77 @@ from ....store.dispatch import call_in
 from ....store.extensions import MARK
 from ..versions import ClusterVersions
 
-_DEFAULT_SECONDS = 30.0  # As long as a forwarded command waits for a leader.
+_LEADERLESS_SECONDS = 30.0  # As long as a forwarded command waits for a leader.
+_SMALL_QUEUE = 64
+"""Behind this many calls, a caller waits if it may. The thread that releases them cannot wait for space."""
 
 
 class _Waiting(NamedTuple):
     data: bytes
-    deadline: float
+    arrived_at: float
+    timeout: float  # For the whole operation.
     future: RaftFuture[Any]
-    submit: Callable[[], None]
+    submit: Callable[[bytes], None]
 
 
 class DirectCalls:
     """The gate of ``RaftInternals.guard_proposals``."""
 
-    def __init__(self, sessions: Sessions, versions: ClusterVersions, runtime: Runtime) -> None:
+    def __init__(self, raft: Raft, sessions: Sessions, versions: ClusterVersions, runtime: Runtime) -> None:
+        self._raft = raft
         self._sessions = sessions
         self._versions = versions
         self._runtime = runtime
         self._lock = runtime.lock()
         self._waiting: deque[_Waiting] = deque()
+        self._drained: RaftFuture[None] = RaftFuture(runtime)
 
     def __call__(
         self,
         data: bytes,
         extensions: bytes,
         timeout: float | None,
+        is_forwarded: bool,
         future: RaftFuture[Any],
-        submit: Callable[[], None],
+        submit: Callable[[bytes], None],
     ) -> None:
-        """Call ``submit``, now or later, or else fail ``future``. Thread-safe."""
+        """Call ``submit`` with the data to append, now or later, or else fail ``future``. Thread-safe."""
         # The gateway's own entries, such as the expiry of a session, must keep their place among its commands.
         is_own = extensions.startswith(MARK) and call_in(self._sessions, data) is None
+        capacity = self._raft.config.max_proposals
+        if not is_own and len(self._waiting) >= min(_SMALL_QUEUE, capacity):
+            with suppress(TimeoutError, WouldDeadlockError):
+                self._drained.result(timeout)
         if is_own or not (self._waiting or self._versions.is_new(data)):
-            submit()
-            return
-        deadline = self._runtime.now() + (_DEFAULT_SECONDS if timeout is None else timeout)
+            submit(data)
+        elif len(self._waiting) >= capacity:
+            future.try_set_exception(
+                EnqueueTimeoutError(
+                    "too many calls wait for a check of the members' code. Nothing was changed"
+                )
+            )
+        else:
+            limit = timeout if is_forwarded and timeout is not None else inf
+            self._put(_Waiting(data, self._runtime.now(), limit, future, submit))
+
+    def _put(self, call: _Waiting) -> None:
         with self._lock:
-            self._waiting.append(_Waiting(data, deadline, future, submit))
+            self._waiting.append(call)
             if len(self._waiting) > 1:
                 return
+            self._drained = RaftFuture(self._runtime)
         self._release(0, None)
+
+    def _may_wait(self, call: _Waiting) -> bool:
+        has_no_hope = call.timeout == inf and self._raft.leader_id is None
+        return self._runtime.now() < call.arrived_at + (_LEADERLESS_SECONDS if has_no_hope else call.timeout)
 
     def _release(self, checked: int, check: Any) -> None:
         """Submit the waiting calls in order. The future ``check`` has the refusals of the first ``checked``."""
         while True:
-            data, deadline, future, submit = self._waiting[0]  # It stays, or a new call would overtake it.
-            is_new, error = self._versions.is_new(data), None if check is None else check.exception()
-            lacks_leader = isinstance(error, ReadTimeoutError) and self._runtime.now() < deadline
-            if is_new and (checked <= 0 or lacks_leader):
+            call = self._waiting[0]  # It stays, or a new call would overtake it.
+            is_new, error = self._versions.is_new(call.data), None if check is None else check.exception()
+            if is_new and (checked <= 0 or (isinstance(error, ReadTimeoutError) and self._may_wait(call))):
                 with self._lock:
                     commands = [each.data for each in self._waiting]
                 self._versions.check_direct(commands).add_done_callback(partial(self._release, len(commands)))
@@ -75,13 +101,17 @@ class DirectCalls:
             try:
                 if is_new and error is not None:
                     raise NotAppliedError(f"failed to ask the members whether they can run the call: {error}")
-                if is_new and (refusal := check.result()[-checked]):
-                    read_answer(refusal)
-                submit()
+                refusal = check.result()[-checked] if is_new else None
+                # A compatible call that may not migrate the state runs on the current class version.
+                call.submit(
+                    self._versions.harmless(call.data) or read_answer(refusal) if refusal else call.data
+                )
             except Exception as failure:
-                future.try_set_exception(failure)
+                call.future.try_set_exception(failure)
             checked -= 1
             with self._lock:
                 self._waiting.popleft()
-                if not self._waiting:
-                    return
+                drained = None if self._waiting else self._drained
+            if drained is not None:
+                drained.try_set_result(None)
+                return
