@@ -67,7 +67,11 @@ def test_direct_call_of_an_unknown_command_is_rejected(cluster):
     assert future.exception(10).kind == "ClassVersionTooLow"
 
 
-@pytest.mark.parametrize("code", [OLD._replace(commands=("reserve",)), SECOND], ids=["command", "version"])
+@pytest.mark.parametrize(
+    "code",
+    [OLD._replace(commands=("reserve",)), SECOND._replace(compatible_with=2)],
+    ids=["command", "version"],
+)
 def test_direct_call_is_checked_before_the_replay_reaches_the_manifest(cluster, code):
     cluster.servers["n1"].fsm_delay = 0.5
     deploy(cluster, code, ["n1"])

@@ -131,8 +131,8 @@ MUTANTS = [
     Mutant(
         "restored-store-keeps-its-version",
         "store/sessions.py",
-        "        self._announce_version()\n\n    def _announce_version",
-        "\n    def _announce_version",
+        "        self._announce_version()\n        self._set_manifests(",
+        "        self._set_manifests(",
         "a member that skips the entry that raised the cluster version learns it from the snapshot",
         workload="service",
     ),
