@@ -39,6 +39,9 @@ if TYPE_CHECKING:
     from .snapshot.checkpointer import Checkpointer
     from .snapshot.snapshotter import Snapshotter
 
+_COMMON_EVENTS = frozenset({type(None), ConfigReloaded, SnapshotTaken, CompactionPending, DisputesChanged})
+"""The types of the events that ``next_event`` handles for every role. None is the timer."""
+
 
 class Spawn(Protocol):
     """A function that starts a supervised thread. If the thread fails, the server stops."""
@@ -133,6 +136,13 @@ class NodeContext(NodeServices):
             until = deadline if transfer is None else min(deadline, transfer.deadline)
             event = self.inbox.take(until)
             self.runtime.look_after_callers()
+            if type(event) not in _COMMON_EVENTS:
+                if isinstance(event, IncomingRpc):
+                    self.release_rpc_bytes(event.size_bytes)
+                    if self._reject_foreign_log(event):
+                        continue
+                self.current_event = event
+                return event
             if event is None:
                 if transfer is None or until == deadline:
                     now = self.runtime.now()
@@ -155,13 +165,6 @@ class NodeContext(NodeServices):
                 self.compact()
             elif isinstance(event, DisputesChanged):
                 self.outcome_check.publish(event.disputes)
-            else:
-                if isinstance(event, IncomingRpc):
-                    self.release_rpc_bytes(event.size_bytes)
-                    if self._reject_foreign_log(event):
-                        continue
-                self.current_event = event
-                return event
 
     def _reject_foreign_log(self, rpc: IncomingRpc) -> bool:
         """Reject the request if its sender has a foreign log, and return whether it was rejected."""

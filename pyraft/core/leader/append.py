@@ -147,8 +147,7 @@ class Appender:
         self._written_at = node.runtime.now()
         node.metrics.appended_entries_total += len(logs)
         node.metrics.appended_batches_total += 1
-        inflight.written = logs[-1].index
-        inflight.advance()
+        inflight.on_written(logs[-1].index)
 
     def first_entry(self) -> Log:
         """Return the no-op that starts the term, with data that is unique to this leader.

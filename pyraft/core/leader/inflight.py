@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
+from ...configuration import Configuration
 from ...futures import RaftFuture
 from ...log import Log
 from ..context import NodeContext
@@ -26,10 +27,6 @@ class InflightBatch(NamedTuple):
     futures: Sequence[RaftFuture[Any] | None]
     appended_at: float  # time of the append
 
-    @property
-    def last(self) -> int:
-        return self.logs[-1].index
-
 
 class CommitListener(Protocol):
     """The part of the leader that ``InflightList`` calls."""
@@ -44,7 +41,7 @@ class InflightList:
     Attributes:
         first_of_term: The index of the leader's first entry. Until that entry is committed, the commit index
             may be lower than an index that an earlier leader acknowledged.
-        written: The last index that is durable in the leader's own log. ``Appender`` advances it.
+        written: The last index that is durable in the leader's own log.
         in_flight: The batches that are appended but not committed, in log order.
     """
 
@@ -66,18 +63,31 @@ class InflightList:
         self.written = node.state.log.last.index
         self.first_of_term = self.written + 1
         self.in_flight: deque[InflightBatch] = deque()
+        self._counted: Configuration | None = None  # the configuration that the next two are derived from
+        self._other_voters: list[str] = []
+        self._is_voter = False
+
+    def on_written(self, index: int) -> None:
+        """Count the leader's own log as durable up to ``index``."""
+        self.written = index
+        # The main thread handles no acknowledgment during the write, so no peer counts for these entries yet.
+        # A new configuration, however, may have a quorum for earlier entries.
+        if not self._other_voters or self._node.state.configurations.latest is not self._counted:
+            self.advance()
+
+    def _find_voters(self, configuration: Configuration) -> None:
+        self._counted = configuration
+        self._other_voters = [voter.id for voter in configuration.voters if voter.id != self._node.id]
+        self._is_voter = configuration.is_voter(self._node.id)
 
     def advance(self) -> None:
         """Commit the entries that a quorum has persisted, and pass them to the FSM in one batch."""
-        state = self._node.state
-        matched = []
-        for voter in state.configuration.voters:
-            if voter.id == self._node.id:
-                matched.append(self.written)
-            elif voter.id in self._peers.by_id:
-                matched.append(self._peers.by_id[voter.id].replication.match_index)
-            else:
-                matched.append(0)
+        state, peers = self._node.state, self._peers.by_id
+        if state.configurations.latest is not self._counted:
+            self._find_voters(state.configurations.latest)
+        matched = [self.written] if self._is_voter else []
+        for id in self._other_voters:
+            matched.append(peers[id].replication.match_index if id in peers else 0)
         commit = leader_commit_index(state.commit_index, matched, self.first_of_term)
         # A quorum of followers may acknowledge entries before the leader's own write has finished. Raft
         # allows committing them, but the leader applies only entries that are durable in its own log.
@@ -118,7 +128,7 @@ class InflightList:
         futures: list[RaftFuture[Any] | None] = []
         while self.in_flight and self.in_flight[0].logs[0].index <= commit:
             batch = self.in_flight.popleft()
-            if batch.last > commit:
+            if batch.logs[-1].index > commit:
                 count = commit + 1 - batch.logs[0].index
                 rest = InflightBatch(batch.logs[count:], batch.futures[count:], batch.appended_at)
                 self.in_flight.appendleft(rest)

@@ -80,6 +80,8 @@ class MembershipChanges:
 
     def advance(self) -> None:
         """Advance the change that is being prepared, and start queued changes if possible."""
+        if not self._waiting and self._catching_up is None and self._probe is None:
+            return
         if self._is_advancing:
             return  # reentered through a commit made by the loop below, which checks again
         self._is_advancing = True

@@ -28,7 +28,7 @@ class ProposalsWaiting:
     """The proposal queue has new entries, or the leader may have capacity for more of them."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen, which would cost a call per field for every acknowledgment.
 class PeerMatched:
     """A peer has durably stored the leader's log up to ``index``."""
 
