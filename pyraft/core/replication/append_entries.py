@@ -208,9 +208,9 @@ class ResponseHandler:
             return
         self._replication.in_flight = len(stream.outstanding)
         now = self._runtime.now()
-        self.report(sent.request, response, sent.at, now)
-        stream.responses.append(ReceivedResponse(sent, response, now))
-        if not self.defers_wakeup or not self.is_routine(response):
+        is_routine = self.report(sent.request, response, sent.at, now)
+        stream.responses.append(ReceivedResponse(sent, response, now, is_routine))
+        if not self.defers_wakeup or not is_routine:
             self._inbox.put(ResponseReady())
 
     def on_error(self, stream: PipelineState, error: RaftError) -> None:
@@ -219,8 +219,12 @@ class ResponseHandler:
 
     def report(
         self, request: AppendEntriesRequest, response: AppendEntriesResponse, sent_at: float, now: float
-    ) -> None:
-        """Report to the main thread the outcome of a request whose response arrived at ``now``."""
+    ) -> bool:
+        """Report to the main thread the outcome of a request whose response arrived at ``now``.
+
+        Returns:
+            Whether the response is a plain acknowledgment in the current term.
+        """
         replication = self._replication
         term = replication.leadership.term
         if response.foreign or self.is_foreign_log(response):
@@ -242,12 +246,10 @@ class ResponseHandler:
                 )
             elif is_awaited:
                 self._to_main(PeerResponded(replication))
+            return response.success
         # A response from an older term is ignored, because it says nothing about the peer's state in this
         # term.
-
-    def is_routine(self, response: AppendEntriesResponse) -> bool:
-        """Return whether ``response`` is a plain acknowledgment in the current term."""
-        return response.success and response.term == self._replication.leadership.term
+        return False
 
     def is_foreign_log(self, response: AppendEntriesResponse) -> bool:
         """Return whether the peer's snapshot covers entries of this term that this leader never wrote."""

@@ -60,6 +60,7 @@ class ReceivedResponse(NamedTuple):
     sent: SentRequest
     response: AppendEntriesResponse
     at: float
+    is_routine: bool  # whether it is a plain acknowledgment in the current term
 
 
 class PipelineState:

@@ -72,10 +72,15 @@ class PeerProgress:
         if request.entries:
             self._rejected_from = inf
         last_index = request.prev_log_entry + len(request.entries)
-        self.next = self._replication.next_index = max(self.next, last_index + 1)
-        self.commit_sent = max(self.commit_sent, request.leader_commit_index)
-        self._replication.acked_index = last_index
-        self._replication.acked_commit = max(self._replication.acked_commit, request.leader_commit_index)
+        replication, commit = self._replication, request.leader_commit_index
+        if last_index >= self.next:
+            self.next = last_index + 1
+        replication.next_index = self.next
+        if commit > self.commit_sent:
+            self.commit_sent = commit
+        replication.acked_index = last_index
+        if commit > replication.acked_commit:
+            replication.acked_commit = commit
 
     def on_snapshot_installed(self, index: int) -> None:
         """Record that the peer has installed a snapshot that ends at ``index``."""

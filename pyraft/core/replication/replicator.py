@@ -237,8 +237,13 @@ class Replicator:
             return False
         if response.success:
             self._backoff.on_reached()
-        self._responses.report(request, response, sent_at, self._runtime.now())
-        return self._update_progress(request, response) and not self._progress.skip_ahead(response)
+        if not self._responses.report(request, response, sent_at, self._runtime.now()):
+            self._on_rejected(request, response)
+            return False
+        # A probe carries no entries, so it does not show that entries get through.
+        self._backoff.consecutive_failures = 0
+        self._progress.on_accepted(request)
+        return not self._progress.skip_ahead(response)
 
     def _wait_before_retry(self, seconds: float) -> bool:
         """Wait before retrying a failing peer. Return False if replication ended in the meantime."""
@@ -319,7 +324,7 @@ class Replicator:
         if stream is None or stream.pipeline is None or self._has_reconnected:
             return False
         while stream.responses:
-            if not self._responses.is_routine(stream.responses[0].response):
+            if not stream.responses[0].is_routine:
                 return False
             self._on_response(stream.responses.popleft())
         if self._progress.next != prev + 1 or not self._window.may_send_inline(count):
@@ -464,7 +469,11 @@ class Replicator:
 
     def _on_response(self, received: ReceivedResponse) -> None:
         self._window.remove(received)
-        if not self._update_progress(received.sent.request, received.response):
+        if received.is_routine:
+            self._backoff.on_entries_accepted()
+            self._progress.on_accepted(received.sent.request)
+        else:
+            self._on_rejected(received.sent.request, received.response)
             self._back_to_probing()
 
     def _back_to_probing(self) -> None:
@@ -485,22 +494,14 @@ class Replicator:
 
     # probing and streaming
 
-    def _update_progress(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
-        """Update the next index and the backoff, and return whether the peer accepted the request."""
+    def _on_rejected(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> None:
+        """Update the next index and the backoff after any response other than a plain acknowledgment."""
         backoff = self._backoff
         is_unusable = response.term != self._replication.leadership.term or response.foreign
         if is_unusable or self._responses.is_foreign_log(response):
             # Either leadership is about to end or an operator must intervene. Back off until then.
             backoff.consecutive_failures += 1
-            return False
-        if response.success:
-            # A probe carries no entries, so it does not show that entries get through.
-            if self._stream is None:
-                backoff.consecutive_failures = 0
-            else:
-                backoff.on_entries_accepted()
-            self._progress.on_accepted(request)
-            return True
+            return
         # Back off if the peer rejects the entries that follow a snapshot it has just installed. Otherwise the
         # snapshot would be resent in a tight loop.
         if response.no_retry_backoff and not self._progress.is_after_snapshot(request):
@@ -512,7 +513,6 @@ class Replicator:
         if not self._progress.on_rejected(request, response):
             backoff.consecutive_failures += 1  # no other index to try: back off before repeating this one
         self._window.clear()  # every later request depends on the rejected one
-        return False
 
     # snapshots
 
