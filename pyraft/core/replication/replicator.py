@@ -106,7 +106,7 @@ class Replicator:
         self._commit_due: float | None = None  # when to send the commit index if no other request carries it
         self._awaited_commit = 0  # the commit index that the peer is waiting for; written by the main thread
         self._token = SendToken(self._inbox)
-        self._wakes_at = 0.0
+        self._follows_up_from = 0.0  # the parked thread wakes soon enough for a request sent from then on
         self._checked_at = 0.0
         self._stream: PipelineState | None = None
         self._snapshots = PeerSnapshotSender(
@@ -152,7 +152,7 @@ class Replicator:
             self._send_inline(request, now, 0)
         finally:
             self._token.release()
-        return not self._sleeps_too_long(now)
+        return now >= self._follows_up_from
 
     def try_send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
         """Send newly staged entries from the main thread if the batch is small and the replicator is idle.
@@ -177,11 +177,7 @@ class Replicator:
             self._token.release()
         if not is_sent:
             self._wakeup.poke()
-        return is_sent and self._sleeps_too_long(now)
-
-    def _sleeps_too_long(self, now: float) -> bool:
-        commit_timeout = self._replication.leadership.config.commit_timeout
-        return self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)
+        return is_sent and now < self._follows_up_from
 
     def peer_is_reachable(self) -> None:
         """Report that the peer has reconnected, which ends the backoff and closes an idle pipeline."""
@@ -301,8 +297,10 @@ class Replicator:
         stream = self._stream
         assert stream is not None
         defers_wakeup = self._entries.last.index < self._progress.next and not self._is_commit_awaited()
+        # Neither the commit index nor a timeout is due sooner than this after a request.
+        follow_up_s = min(self._replication.leadership.config.commit_timeout, self._window.timeout / 4)
         if self._window.in_flight:
-            check_at = self._window.in_flight[-1].at + self._replication.leadership.config.commit_timeout / 4
+            check_at = self._window.in_flight[-1].at + follow_up_s
             # If the check is already overdue, let the response wake this thread.
             defers_wakeup = defers_wakeup and check_at > self._checked_at
             if defers_wakeup:
@@ -312,7 +310,7 @@ class Replicator:
         # wakes this thread if necessary, so none is missed.
         if stream.responses:
             return []
-        self._wakes_at = wake_at
+        self._follows_up_from = wake_at - follow_up_s
         return self._token.park(wake_at)
 
     def _prepare_inline(self, prev: int, count: int) -> bool:
