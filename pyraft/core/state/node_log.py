@@ -6,9 +6,9 @@ the leader's disk write (dissertation §10.2.1). Staged entries are not durable,
 its own copy toward a quorum until ``write_staged`` returns.
 
 Recent entries stay in memory after they are written, because followers and the FSM need them next. They are
-kept in an immutable tuple of chunks that is replaced on each update, so a reader needs no lock. Readers check
-memory first and the store second, and an entry is evicted only after it is stored, so a reader cannot miss it
-in both places.
+kept in a tuple of chunks. The last chunk may grow, and any other update replaces the tuple, so a reader needs no
+lock. Readers check memory first and the store second, and an entry is evicted only after it is stored, so a
+reader cannot miss it in both places.
 
 A snapshot replaces all entries up to its position. The position is published before those entries are
 deleted, so a reader that fails to find an entry can always see that a snapshot covers it.
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
 from ...errors import REJOIN, CorruptStoreError, LogNotFoundError, NodeFailedError, RaftError, StorageError
 from ...log import Log
@@ -36,14 +36,22 @@ CHECKSUM_SAVE_INTERVAL = 65_536
 """The number of entries between saves of the log checksum, which bounds the entries reread at startup."""
 
 
-class _Chunk(NamedTuple):
-    first: int
-    logs: Sequence[Log]
-    size: int  # The total size of the encoded entries in bytes.
+class _Chunk:
+    """The entries from index ``first`` to before ``end``, and their total encoded ``size`` in bytes."""
 
-    @property
-    def end(self) -> int:
-        return self.first + len(self.logs)
+    __slots__ = ("end", "first", "logs", "size")
+
+    def __init__(self, logs: Sequence[Log], size: int) -> None:
+        self.logs = list(logs)  # A copy, because requests and the inflight list share the original.
+        self.first = logs[0].index
+        self.end = self.first + len(logs)
+        self.size = size
+
+    def extend(self, logs: Sequence[Log], size: int) -> None:
+        # In this order, a reader finds every entry before ``end``, and ``size`` covers those that it has found.
+        self.size += size
+        self.logs.extend(logs)
+        self.end += len(logs)
 
 
 class NodeLog:
@@ -391,23 +399,21 @@ class NodeLog:
         self._recent_count += len(logs)
         self._recent_size += size
         self.checksum.append(logs, size)
-        self._recent = _with_chunk(before, _Chunk(logs[0].index, logs, size), self.limits.chunk_entries)
+        self._recent = _with_entries(before, logs, size, self.limits.chunk_entries)
         self.last = LogPosition(logs[-1].term, logs[-1].index)
         self.sizes.grow(logs, size)
         return size
 
     def _evict(self) -> None:
         """Evict the oldest chunks from memory while a limit is exceeded, always keeping the newest chunk."""
-        recent, limits = self._recent, self.limits
-        drop = 0
-        while drop < len(recent) - 1 and (
-            self._recent_count > limits.recent_entries or self._recent_size > limits.recent_bytes
-        ):
-            self._recent_count -= len(recent[drop].logs)
-            self._recent_size -= recent[drop].size
-            drop += 1
-        if drop:
-            self._recent = recent[drop:]
+        limits = self.limits
+        while self._recent_count > limits.recent_entries or self._recent_size > limits.recent_bytes:
+            recent = self._recent
+            if len(recent) <= 1:
+                return
+            self._recent_count -= len(recent[0].logs)
+            self._recent_size -= recent[0].size
+            self._recent = recent[1:]
 
     def stored(self, index: int) -> Log:
         """Read the entry at ``index`` from the store, bypassing the in-memory tail.
@@ -434,17 +440,19 @@ class NodeLog:
             ) from error
 
 
-def _with_chunk(chunks: tuple[_Chunk, ...], chunk: _Chunk, entries: int) -> tuple[_Chunk, ...]:
-    """Return ``chunks`` with ``chunk`` appended, merging it into the last chunk if that one is small.
+def _with_entries(
+    chunks: tuple[_Chunk, ...], logs: Sequence[Log], size: int, entries: int
+) -> tuple[_Chunk, ...]:
+    """Return ``chunks`` with ``logs`` appended, which extend the last chunk if that one is small.
 
-    The tuple is copied on every append, so it must stay short even if entries arrive one at a time.
+    Readers search the tuple, so it must stay short even if entries arrive one at a time.
     """
     if chunks:
         last = chunks[-1]
-        if len(last.logs) < entries and last.size + chunk.size < _SMALL_CHUNK_BYTES:
-            merged = _Chunk(last.first, [*last.logs, *chunk.logs], last.size + chunk.size)
-            return (*chunks[:-1], merged)
-    return (*chunks, chunk)
+        if len(last.logs) < entries and last.size + size < _SMALL_CHUNK_BYTES:
+            last.extend(logs, size)
+            return chunks
+    return (*chunks, _Chunk(logs, size))
 
 
 def _read_chunks(chunks: tuple[_Chunk, ...], first: int, last: int, max_bytes: int | None) -> list[Log]:
@@ -456,17 +464,15 @@ def _read_chunks(chunks: tuple[_Chunk, ...], first: int, last: int, max_bytes: i
     for chunk in chunks[start:]:
         if chunk.first > last:
             break
-        part = chunk.logs
-        if first > chunk.first or last < chunk.end - 1:
-            part = part[max(first - chunk.first, 0) : last + 1 - chunk.first]
-            part_size = sum([len(log.encoded) for log in part])
-        else:
-            part_size = chunk.size
-        if max_bytes is not None and size + part_size > max_bytes:
-            logs.extend(_fitting(part, max_bytes - size, at_least_one=not logs))
-            break
+        part = chunk.logs[max(first - chunk.first, 0) : last + 1 - chunk.first]
+        if max_bytes is not None:
+            is_whole = len(part) == len(chunk.logs)
+            part_size = chunk.size if is_whole else sum([len(log.encoded) for log in part])
+            if size + part_size > max_bytes:
+                logs.extend(_fitting(part, max_bytes - size, at_least_one=not logs))
+                break
+            size += part_size
         logs.extend(part)
-        size += part_size
     if not logs:
         raise LogNotFoundError(first)
     return logs
@@ -483,12 +489,15 @@ def _fitting(logs: Sequence[Log], remaining: int, at_least_one: bool) -> Sequenc
 
 
 def _truncate_chunks(chunks: tuple[_Chunk, ...], first_dropped: int) -> tuple[_Chunk, ...]:
-    """Return ``chunks`` without the entries from index ``first_dropped`` on."""
+    """Return ``chunks`` without the entries from index ``first_dropped`` on.
+
+    The last chunk is always a copy. If the original grew, a reader of ``chunks`` would see a mix of two logs.
+    """
     kept = []
     for chunk in chunks:
-        if chunk.end <= first_dropped:
+        if chunk.end < first_dropped:
             kept.append(chunk)
         elif chunk.first < first_dropped:
             part = chunk.logs[: first_dropped - chunk.first]
-            kept.append(_Chunk(chunk.first, part, sum([len(log.encoded) for log in part])))
+            kept.append(_Chunk(part, sum([len(log.encoded) for log in part])))
     return tuple(kept)

@@ -6,6 +6,7 @@ from pyraft.core.rules.election import LogPosition
 from pyraft.core.state import node_log as node_log_module
 from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CorruptStoreError, LogNotFoundError, StorageError
+from pyraft.log import Log
 from pyraft.logstore import InmemStore
 from pyraft.runtime.limits import Limits
 from tests.support.compiled_core import patches_core
@@ -171,6 +172,26 @@ def test_truncation_does_not_affect_existing_reader_view():
     assert [e.term for e in node_log_module._read_chunks(before, 1, 3, None)] == [1, 1, 1]
 
 
+def test_truncation_between_chunks_does_not_affect_existing_reader_view():
+    log = appended("11")
+    log.replace_suffix([Log(3, 1, data=bytes(100_000))])  # too large to join the first chunk
+    before = log._recent
+
+    log.replace_suffix(entries("22", first=3))
+
+    assert [e.term for e in node_log_module._read_chunks(before, 1, 3, None)] == [1, 1, 1]
+
+
+def test_later_appends_change_neither_an_earlier_batch_nor_the_result_of_a_read():
+    log, batch = appended(), entries("11")
+    log.replace_suffix(batch)
+    read = log.read(1, 2, ALL)
+
+    log.replace_suffix(entries("1", first=3))
+
+    assert indexes(batch) == indexes(read) == [1, 2]
+
+
 def test_readers_never_see_a_mix_of_two_terms_in_one_read():
     log = appended("1" * 50)
     stop = []
@@ -226,7 +247,7 @@ def test_cache_is_also_limited_in_bytes(monkeypatch):
 def test_single_appends_are_merged_into_few_chunks():
     log = appended(*["1"] * 1000)
 
-    assert len(log._recent) <= 1000 / 128 + 1  # the tuple is copied on every append
+    assert len(log._recent) <= 1000 / 128 + 1
     assert indexes(log.recent(1, 1000)) == list(range(1, 1001))
 
 
