@@ -129,12 +129,12 @@ def uvarint(value: int) -> bytes:
     """Encode a non-negative integer as a protobuf varint."""
     if value < 0x80:
         return bytes((value,))
-    out = bytearray()
-    while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
+    if value < 0x4000:
+        return bytes((value & 0x7F | 0x80, value >> 7))
+    if value < 0x20_0000:
+        return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
+    low = bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14 & 0x7F | 0x80))
+    return low + _cached_uvarint(value >> 21)
 
 
 _cached_uvarint = lru_cache(maxsize=256)(uvarint)
@@ -176,7 +176,7 @@ def _encode(index: int, term: bytes, type: LogType, data: bytes, extensions: byt
 
 
 class EntryEncoder:
-    """An encoder for a batch of entries with the same term and timestamp and consecutive indexes.
+    """An encoder for entries with the same term and consecutive indexes.
 
     The leader encodes every command, so the parts that consecutive entries share are encoded only once: the
     index except for its low seven bits, the term and the length of the data.
@@ -189,6 +189,10 @@ class EntryEncoder:
         self._high_bytes = b""
         self._length = -1
         self._before_data = b""
+
+    def set_time(self, appended_at: int) -> None:
+        """Use the timestamp ``appended_at`` for the following entries."""
+        self._stamp = timestamp_field(appended_at)
 
     def __call__(self, index: int, type: LogType, data: bytes, extensions: bytes) -> bytes:
         """Encode an entry. The result is identical to that of ``encode_log``."""

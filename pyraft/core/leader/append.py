@@ -58,6 +58,7 @@ class Appender:
         self._restore = restore
         self.batch_delay = BatchDelay(node)
         self.forwarded = ForwardedCommands(node, leadership.term)
+        self._encoder = EntryEncoder(leadership.term, 0)
         self._is_forwarded_turn = False
         self._written_at = 0.0
         self.taken: list[Proposal] = []
@@ -180,6 +181,10 @@ class Appender:
         while self._unapplied and self._unapplied[0][0] <= applied:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
         ahead = self._node.state.log.last.index - max(applied, self._inflight.first_of_term - 1)
+        entries = config.max_uncommitted_entries - ahead
+        size = config.max_uncommitted_bytes - self._unapplied_bytes
+        if entries > ahead and size > self._unapplied_bytes:
+            return entries, size  # More than half of a limit is usable whatever is waiting.
         count = len(waiting)
         for request in self._node.forwarded_requests.values():
             count += len(request.commands)
@@ -196,7 +201,8 @@ class Appender:
         """Assign an index and term to each proposal, and encode it once for both the disk and the followers."""
         term = self._leadership.term
         now = self._node.runtime.wall_time_ns()
-        encode = EntryEncoder(term, now)
+        encode = self._encoder
+        encode.set_time(now)
         logs: list[Log] = []
         futures: list[RaftFuture[Any] | None] = []
         for index, proposal in enumerate(proposals, self._node.state.log.last.index + 1):
