@@ -188,25 +188,25 @@ def on_append_entries(
     if not is_contiguous(request.prev_log_entry, request.prev_log_term, request.entries, request.term):
         return TransportError("corrupt request: the entries are not consecutive")
 
-    if not is_heartbeat and _leader_has_diverged(
-        state, request, request.prev_log_entry + len(request.entries)
-    ):
-        return reject_diverged(
-            node, request, _leader_has_diverged(state, request, request.leader_commit_index)
-        )
-    if not is_heartbeat and not _prev_entry_matches(state, request):  # Step 2.
-        return _reject_prev_entry(node, request)
-
-    log = state.log
-    log.checksum.adopt(LogPosition(request.prev_log_term, request.prev_log_entry), request.lineage)
-    stored_count = count_already_stored(request.entries, log.last.index, log.term_at, log.snapshot.index)
-    missing = list(request.entries[stored_count:])
-    last_verified = request.prev_log_entry + len(request.entries)
+    log, missing = state.log, request.entries
+    end, last_verified = log.last, request.prev_log_entry + len(missing)
+    if request.prev_log_entry == end.index and request.prev_log_term == end.term:
+        # The request passes step 2, and its entries can neither repeat nor contradict a stored one.
+        log.checksum.adopt(end, request.lineage)
+    elif not is_heartbeat:
+        if _leader_has_diverged(state, request, last_verified):
+            return reject_diverged(
+                node, request, _leader_has_diverged(state, request, request.leader_commit_index)
+            )
+        if not _prev_entry_matches(state, request):  # Step 2.
+            return _reject_prev_entry(node, request)
+        stored_count = count_already_stored(request.entries, log.last.index, log.term_at, log.snapshot.index)
+        missing = request.entries[stored_count:]
     commit = follower_commit_index(state.commit_index, request.leader_commit_index, last_verified)
     if missing:  # Steps 3 and 4.
         if missing[0].index <= state.commit_index:
             return _reject_conflict(node, request, missing[0].index)
-        error = _store_missing(node, request, missing, commit)
+        error = _store_missing(node, request, list(missing), commit)
         if error is not None:
             return error
     if not is_heartbeat:

@@ -414,14 +414,8 @@ class FsmRunner:
 
     def _on_committed(self, batch: Committed) -> None:
         self._batch = batch
-        if batch.logs[-1].index <= self._restored_at:
-            self._finish_replaced(batch)
-            self._batch = None
-            return
         first = batch.logs[0].index
-        if first > self.applied_index + 1:
-            self.apply_up_to(first - 1)
-        if first > self.applied_index + 1 and self._waits_for_snapshot(first):
+        if first != self.applied_index + 1 and not self._reach(first, batch.logs[-1].index):
             self._finish_replaced(batch)
             self._batch = None
         elif not self.stopping:
@@ -429,6 +423,13 @@ class FsmRunner:
             if self.applied_index >= batch.logs[-1].index:
                 self._batch = None
         del batch  # see _apply_one_by_one
+
+    def _reach(self, first: int, last: int) -> bool:
+        """Apply the entries before a batch, and return False if a snapshot supersedes the batch."""
+        if last <= self._restored_at:
+            return False
+        self.apply_up_to(first - 1)
+        return not self._waits_for_snapshot(first)
 
     def _finish_replaced(self, batch: Committed) -> None:
         """Complete the futures of a batch that a snapshot has superseded, with unknown results."""

@@ -138,12 +138,10 @@ def is_member(configuration: Configuration, sender: str, address: str) -> bool:
     Also returns True if membership cannot be checked because the sender has no ID or the configuration is
     empty.
     """
-    members = configuration.servers
-    return (
-        not members
-        or not sender
-        or any([sender == member.id or address == member.address for member in members])
-    )
+    for member in configuration.servers:
+        if sender == member.id or address == member.address:
+            return True
+    return not configuration.servers or not sender
 
 
 def must_screen_candidates(is_joining: bool, last: LogPosition) -> bool:
