@@ -14,6 +14,8 @@ from itertools import accumulate
 from typing import NamedTuple
 from zlib import crc32
 
+from ..rules.log_checksum import MAX_CRC_BYTES, crc32_holding_gil
+
 BLOCK = 1024
 """Old sums are kept only at multiples of this index. It must be the same on all servers."""
 EXACT_OUTCOMES = 1 << 16
@@ -73,14 +75,16 @@ class OutcomeHistory:
 
     def add(self, index: int, outcome: bytes) -> None:
         """Record the outcome of the command at ``index``. Entries without an outcome need no call."""
-        self._total = total = (self._total + crc32(outcome, index)) & _MASK
+        checksum = crc32 if len(outcome) <= MAX_CRC_BYTES else crc32_holding_gil  # saves a call per command
+        self._total = total = (self._total + checksum(outcome, index)) & _MASK
         self._add_total(total)
         self._add_index(index)
 
     def add_batch(self, first: int, outcomes: Sequence[bytes]) -> None:
         """Call ``add`` for consecutive commands, at less than half the cost."""
         indexes = list(range(first, first + len(outcomes)))
-        checksums = list(map(crc32, outcomes, indexes))
+        checksum = crc32 if max(map(len, outcomes)) <= MAX_CRC_BYTES else crc32_holding_gil
+        checksums = list(map(checksum, outcomes, indexes))
         checksums[0] += self._total
         totals = list(accumulate(checksums))
         self._total = totals[-1] & _MASK

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from struct import Struct
 from typing import BinaryIO, NamedTuple
-from zlib import crc32
 
 from ...errors import StorageError
 from ...log import Log
 from ...runtime.fs import disk_errors, write_durably
+from ..rules.log_checksum import crc32_holding_gil
 from ..state.node_log import NodeLog
 from .outcomes import OutcomeHistory
 
@@ -260,7 +260,7 @@ def _encode_outcomes(history: OutcomeHistory, after: int, last: Log) -> bytes:
 
 def _encode(scheme: int, first: int, last: int, entry_id: int, sums: bytes) -> bytes:
     body = _HEADER.pack(scheme, first, last, entry_id, len(sums)) + sums
-    return body + crc32(body).to_bytes(4)
+    return body + crc32_holding_gil(body).to_bytes(4)
 
 
 def _decode(data: bytes) -> Iterator[_Frame]:
@@ -269,7 +269,7 @@ def _decode(data: bytes) -> Iterator[_Frame]:
     while start + _HEADER.size < len(data):
         scheme, first, last, entry_id, size = _HEADER.unpack_from(data, start)
         end = start + _HEADER.size + size
-        if crc32(data[start:end]).to_bytes(4) != data[end : end + 4] or first <= previous:
+        if crc32_holding_gil(data[start:end]).to_bytes(4) != data[end : end + 4] or first <= previous:
             return
         start, previous = end + 4, 0 if scheme == _REPORT else last
         yield _Frame(scheme, first, last, entry_id, data[end - size : end], start)

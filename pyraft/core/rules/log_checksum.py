@@ -35,7 +35,7 @@ _SPECIAL = struct.Struct(">BQQ")
 ORIGIN_INDEX = 2
 """The index of the first leader's no-op, whose unique data identifies the cluster."""
 
-_MAX_CRC_BYTES = 5 * 1024
+MAX_CRC_BYTES = 5 * 1024
 """The maximum input size of one ``crc32`` call.
 
 For larger inputs ``crc32`` releases the GIL, which is slow to reacquire while another thread is CPU-bound.
@@ -71,7 +71,7 @@ def add_to_checksum(value: int, logs: Sequence[Log]) -> int:
         return value
     if len(logs) == 1:  # Fast path for a single command, the common case when latency matters.
         log = logs[0]
-        if log.type is COMMAND and not log.extensions and len(log.data) < _MAX_CRC_BYTES:
+        if log.type is COMMAND and not log.extensions and len(log.data) <= MAX_CRC_BYTES - _TERM.size:
             return crc32(log.data + _TERM.pack(log.term), value)
     if logs[0].term == logs[-1].term:  # Terms never decrease, so all entries have the same term.
         return _add_run(value, logs)
@@ -84,12 +84,16 @@ def _add_run(value: int, logs: Sequence[Log]) -> int:
     term = _TERM.pack(logs[0].term)
     parts = [log.data if log.type is COMMAND and not log.extensions else _encode_entry(log) for log in logs]
     parts.append(b"")  # Makes join() put the term after the last entry too.
-    data = term.join(parts)
-    if len(data) <= _MAX_CRC_BYTES:
+    return crc32_holding_gil(term.join(parts), value)
+
+
+def crc32_holding_gil(data: bytes, value: int = 0) -> int:
+    """Return ``crc32(data, value)`` without releasing the GIL."""
+    if len(data) <= MAX_CRC_BYTES:
         return crc32(data, value)
     view = memoryview(data)
-    for start in range(0, len(data), _MAX_CRC_BYTES):
-        value = crc32(view[start : start + _MAX_CRC_BYTES], value)
+    for start in range(0, len(data), MAX_CRC_BYTES):
+        value = crc32(view[start : start + MAX_CRC_BYTES], value)
     return value
 
 
