@@ -291,7 +291,7 @@ class NodeContext(NodeServices):
 
         Does nothing if the sender's log has diverged from the local snapshot.
         """
-        if self.is_diverged(request.term):
+        if self._diverged is not None and self.is_diverged(request.term):
             return
         leader = (request.header.id or request.header.addr, request.header.addr)
         previous_contact = self.state.last_contact

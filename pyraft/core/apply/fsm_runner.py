@@ -480,18 +480,11 @@ class FsmRunner:
     def _apply(self, logs: Sequence[Log], futures: Futures | None) -> None:
         if futures is None:
             futures = (None,) * len(logs)
-        if logs[0].index <= self.applied_index:  # an earlier committed_up_to() already covered these
-            skip = self.applied_index + 1 - logs[0].index
-            self._dispose(Committed(logs[:skip], futures[:skip]))  # never leave a future unresolved
-            logs, futures = logs[skip:], futures[skip:]
-        if logs and logs[0].index != self.applied_index + 1:
-            raise CorruptStoreError(
-                f"the log has a gap: entry {logs[0].index} would be applied after entry "
-                f"{self.applied_index}. Keep the data directory and report a bug"
-            )
+        before = self.applied_index
+        if logs[0].index != before + 1:
+            logs, futures = self._skip_applied(logs, futures)
         if self.forwarded.placements and logs:
             futures = self.forwarded.add_futures(logs, futures)
-        before = self.applied_index
         self._applying = logs
         if not self.has_changed:
             self.has_changed = any(log.type is COMMAND for log in logs)
@@ -506,6 +499,19 @@ class FsmRunner:
         self._applying = ()
         self.outcomes.advance(self.applied_index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
+
+    def _skip_applied(self, logs: Sequence[Log], futures: Futures) -> tuple[Sequence[Log], Futures]:
+        """Return the part of a batch that follows the applied index, or raise ``CorruptStoreError`` for a gap."""
+        if logs[0].index <= self.applied_index:  # an earlier committed_up_to() already covered these
+            skip = self.applied_index + 1 - logs[0].index
+            self._dispose(Committed(logs[:skip], futures[:skip]))  # never leave a future unresolved
+            logs, futures = logs[skip:], futures[skip:]
+        if logs and logs[0].index != self.applied_index + 1:
+            raise CorruptStoreError(
+                f"the log has a gap: entry {logs[0].index} would be applied after entry "
+                f"{self.applied_index}. Keep the data directory and report a bug"
+            )
+        return logs, futures
 
     def _record_outcomes(self, last: Log) -> None:
         """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""

@@ -111,8 +111,8 @@ class UserRestore:
 
     def advance(self) -> None:
         """Start a restore that was waiting for forwarded commands, once they are committed."""
-        event, self._deferred = self._deferred, None
-        if event is not None:
+        if self._deferred is not None:
+            event, self._deferred = self._deferred, None
             self.start(event)
 
     def reject_deferred(self, make_error: Callable[[], RaftError]) -> None:

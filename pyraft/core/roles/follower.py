@@ -91,7 +91,7 @@ class Follower:
                 case None:
                     if self._has_timed_out() and self._may_campaign():
                         return Transition(RoleName.CANDIDATE)
-                case IncomingRpc(request=TimeoutNowRequest()):
+                case IncomingRpc() if isinstance(event.request, TimeoutNowRequest):
                     transition = handle_timeout_now(node, event)
                     if transition is not None:
                         return transition

@@ -292,6 +292,9 @@ class NodeLog:
         recent = self._recent
         if not recent or first < recent[0].first or last >= recent[-1].end:
             return None
+        newest = recent[-1]
+        if first >= newest.first:
+            return newest.logs[first - newest.first : last + 1 - newest.first]
         return _read_chunks(recent, first, last, None)
 
     def oldest_known(self) -> int:
@@ -374,19 +377,18 @@ class NodeLog:
             StorageError: If the write fails. The entries may or may not be stored, so the server must stop.
         """
         first = logs[0].index
-        if first <= self.last.index:
-            self.checksum.truncate(first - 1)
+        kept = self._recent
         self._store.stage_commit_index(commit_index)
         if first > self.last.index:
             self._store_call("append entries", self._store.store_logs, logs)
         else:
+            self.checksum.truncate(first - 1)
             self._store_call("replace entries", self._store.replace_suffix, logs)
             self.sizes.truncate(first)
+            kept = _truncate_chunks(kept, first)
         if not self.first_index or first < self.first_index:
             self.first_index = first
-        self._publish(
-            _truncate_chunks(self._recent, first) if first <= self.last.index else self._recent, logs
-        )
+        self._publish(kept, logs)
         self._evict()
 
     def _publish(self, before: tuple[_Chunk, ...], logs: Sequence[Log]) -> int:
