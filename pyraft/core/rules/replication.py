@@ -5,7 +5,9 @@ Source: Raft paper, Figure 2 (AppendEntries RPC) and §5.3.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 
 from ...log import Log
 from .election import LogPosition
@@ -35,15 +37,19 @@ def count_already_stored(
 
     Entries covered by the snapshot count as stored even if they were compacted, because they are committed
     and therefore identical on every leader (§5.4.3). The term at the snapshot's last index is known and is
-    checked.
+    checked. ``entries`` must pass ``is_contiguous``.
 
     Source: Raft paper, Figure 2 (AppendEntries RPC, receiver steps 3 and 4).
     """
+    stored_up_to = 0
     for count, entry in enumerate(entries):
-        if entry.index < snapshot_index:
+        if entry.index < snapshot_index or entry.index <= stored_up_to:
             continue
         if entry.index > last_index or term_at(entry.index) != entry.term:
             return count
+        # Search for the end of this term in both logs. Each lookup may read the log store and release the GIL.
+        term_end = entries[bisect_right(entries, entry.term, key=attrgetter("term")) - 1].index
+        stored_up_to = agreement_bound(term_at, entry.index, min(term_end, last_index), entry.term).index
     return len(entries)
 
 

@@ -160,7 +160,9 @@ class ForeignLogFilter:
                 return None  # The request was corrupted in transit.
             positions.append(LogPosition(term, prev))
             if entries and entries[0].index <= self._state.commit_index:
-                positions += [LogPosition(entry.term, entry.index) for entry in entries]
+                log = self._state.log
+                count = count_already_stored(entries, log.last.index, log.term_at)
+                positions += [LogPosition(entry.term, entry.index) for entry in entries[count:]]
         return self._committed_term_mismatch(positions)
 
     def _committed_term_mismatch(self, positions: list[LogPosition]) -> str | None:
