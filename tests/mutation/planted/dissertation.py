@@ -233,8 +233,8 @@ DISSERTATION = Suite(
         (
             "non-voters-count-toward-quorum",
             "core/leader/inflight.py",
-            "        matched = []\n        for voter in state.configuration.voters:",
-            "        matched = []\n        for voter in state.configuration.servers:",
+            "for voter in configuration.voters if",
+            "for voter in configuration.servers if",
         ),
         (
             "catching-up-server-counts-for-commit",

@@ -28,7 +28,7 @@ INTERRUPTED_RESTORES = Suite(
         (
             "diverged-leader-recorded",
             "core/context.py",
-            "        if self.is_diverged(request.term):\n            return",
+            "        if self._diverged is not None and self.is_diverged(request.term):\n            return",
             "        if False:\n            return",
         ),
         (

@@ -93,8 +93,8 @@ MUTANTS = [
     Mutant(
         "follower-commits-unverified-entries",
         "core/rpc_handlers.py",
-        "    last_verified = request.prev_log_entry + len(request.entries)\n",
-        "    last_verified = state.log.last.index\n",
+        "request.leader_commit_index, last_verified)",
+        "request.leader_commit_index, log.last.index)",
         "Figure 2, AppendEntries, step 5: the commit index is capped at the last new entry",
         also=(
             Edit(
@@ -172,7 +172,7 @@ MUTANTS = [
     Mutant(
         "inline-send-leaves-replicator-asleep",
         "core/replication/replicator.py",
-        "        return is_sent and self._sleeps_too_long(now)\n",
+        "        return is_sent and now < self._follows_up_from\n",
         "        return False\n",
         "§5.3: followers must learn the commit index even if no further command arrives",
         threads=True,

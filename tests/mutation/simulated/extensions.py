@@ -36,8 +36,8 @@ MUTANTS = [
     Mutant(
         "extensions-missing-from-fast-checksum",
         "core/rules/log_checksum.py",
-        "        if log.type is COMMAND and not log.extensions and len(log.data) < _MAX_CRC_BYTES:\n",
-        "        if log.type is COMMAND and len(log.data) < _MAX_CRC_BYTES:\n",
+        "        if log.type is COMMAND and not log.extensions and len(log.data) <= MAX_CRC_BYTES - _TERM.size:\n",
+        "        if log.type is COMMAND and len(log.data) <= MAX_CRC_BYTES - _TERM.size:\n",
         "the checksum of a log must not depend on how its entries were batched",
     ),
     Mutant(

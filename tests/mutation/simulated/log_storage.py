@@ -14,10 +14,7 @@ MUTANTS = [
         also=(
             Edit(
                 "core/state/node_log.py",
-                "        self._publish(\n"
-                "            _truncate_chunks(self._recent, first) if first <= self.last.index else "
-                "self._recent, logs\n"
-                "        )",
+                "        self._publish(kept, logs)",
                 "        self._publish(self._recent, logs)",
             ),
         ),

@@ -66,8 +66,8 @@ MUTANTS = [
     Mutant(
         "non-voters-count-for-commit",
         "core/leader/inflight.py",
-        "        for voter in state.configuration.voters:\n",
-        "        for voter in state.configuration.servers:\n",
+        "for voter in configuration.voters if",
+        "for voter in configuration.servers if",
         "dissertation §4.2.1: non-voters do not count toward a quorum",
     ),
     Mutant(
@@ -80,8 +80,8 @@ MUTANTS = [
     Mutant(
         "non-voting-leader-counts-itself",
         "core/leader/inflight.py",
-        "        matched = []\n",
-        "        matched = [] if state.is_voter else [self.written] * 2\n",
+        "if self._is_voter else []",
+        "if self._is_voter else [self.written] * 2",
         "dissertation §4.2.2: a leader that removes itself does not count toward a quorum",
     ),
     Mutant(
@@ -101,9 +101,16 @@ MUTANTS = [
     Mutant(
         "commit-uses-committed-configuration",
         "core/leader/inflight.py",
-        "        for voter in state.configuration.voters:\n",
-        "        for voter in state.configurations.committed.voters:\n",
+        "self._find_voters(state.configurations.latest)",
+        "self._find_voters(state.configurations.committed)",
         "dissertation §4.1: a configuration takes effect as soon as it is in the log, even for its own entry",
+    ),
+    Mutant(
+        "commit-keeps-first-voters-of-term",
+        "core/leader/inflight.py",
+        "        if state.configurations.latest is not self._counted:\n",
+        "        if self._counted is None:\n",
+        "dissertation §4.1: the quorum follows every membership change",
     ),
     Mutant(
         "uncommitted-configuration-blocks-campaign",

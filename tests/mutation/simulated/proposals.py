@@ -54,8 +54,8 @@ MUTANTS = [
     Mutant(
         "uncommitted-rest-of-batch-applied",
         "core/leader/inflight.py",
-        "            if batch.last > commit:\n",
-        "            if batch.last > commit + 10**9:\n",
+        "            if batch.logs[-1].index > commit:\n",
+        "            if batch.logs[-1].index > commit + 10**9:\n",
         "Figure 2: only entries up to commitIndex are applied",
     ),
     Mutant(

@@ -41,15 +41,15 @@ MUTANTS = [
     Mutant(
         "duplicate-request-truncates-log",
         "core/rpc_handlers.py",
-        "    missing = list(request.entries[stored_count:])\n",
-        "    missing = list(request.entries)\n",
+        "missing = request.entries[stored_count:]\n",
+        "missing = request.entries\n",
         "Figure 2, AppendEntries, step 3: only a conflict causes a truncation",
     ),
     Mutant(
         "truncation-below-commit-index",
         "core/rpc_handlers.py",
-        "    missing = list(request.entries[stored_count:])\n",
-        "    missing = list(request.entries)\n",
+        "missing = request.entries[stored_count:]\n",
+        "missing = request.entries\n",
         "a follower must never truncate committed entries",
         also=(
             Edit(
@@ -81,18 +81,15 @@ MUTANTS = [
     Mutant(
         "partial-append-acknowledged",
         "core/rpc_handlers.py",
-        "        error = _store_missing(node, request, missing, commit)\n",
-        "        error = _store_missing(node, request, missing[:8], commit)\n",
+        "request, list(missing), commit)",
+        "request, list(missing[:8]), commit)",
         "Figure 2, AppendEntries, step 4: all new entries are appended",
     ),
     Mutant(
         "follower-reencodes-entries",
         "core/rpc_handlers.py",
-        "    missing = list(request.entries[stored_count:])\n",
-        "    missing = [\n"
-        "        Log(e.index, e.term, e.type, e.data, e.extensions, node.runtime.wall_time_ns())\n"
-        "        for e in request.entries[stored_count:]\n"
-        "    ]\n",
+        "list(missing)",
+        "[Log(e.index, e.term, e.type, e.data, e.extensions, node.runtime.wall_time_ns()) for e in missing]",
         "§5.3: logs are identical, so only the leader that appends an entry encodes it",
     ),
     Mutant(

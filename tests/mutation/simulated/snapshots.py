@@ -165,8 +165,8 @@ MUTANTS = [
     Mutant(
         "restore-reported-as-shutdown",
         "core/apply/fsm_runner.py",
-        "        if batch.logs[-1].index <= self._restored_at:\n            self._finish_replaced(batch)\n",
-        "        if batch.logs[-1].index <= self._restored_at:\n            self._dispose(batch)\n",
+        "self._finish_replaced(batch)",
+        "self._dispose(batch)",
         "a command that commits during a restore gets a shutdown error from a running server",
     ),
     Mutant(

@@ -27,6 +27,17 @@ from tests.support.clusters import Recorder
 THREE = Configuration(tuple(Server(id, id) for id in "abc"))
 
 
+@pytest.mark.parametrize("size", [5120, 5121, 20_000])
+def test_digest_of_a_large_outcome_is_its_plain_checksum(size):
+    outcome = random.Random(size).randbytes(size)
+    history = OutcomeHistory(RESULTS, 0)
+    history.add(1, outcome)
+    history.add_batch(2, [b"", outcome])
+    history.advance(3)
+
+    assert (history.digest(0, 1), history.digest(2, 3)) == (crc32(outcome, 1), crc32(outcome, 3))
+
+
 @pytest.mark.parametrize("density", [1.0, 0.3, 0.02])
 @pytest.mark.parametrize("start", [0, 13])
 def test_digests_stay_correct_in_bounded_memory(monkeypatch, density, start):

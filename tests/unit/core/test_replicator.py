@@ -574,7 +574,7 @@ def test_inline_send_to_long_idle_replicator_requests_wakeup(parked):
     eventually(lambda: stream.sent[-1].leader_commit_index == 3, "the commit index is sent")
     stream.answer()
     eventually(
-        lambda: replicator._token._free and replicator._wakes_at > replicator._runtime.now() + 0.5,
+        lambda: replicator._token._free and replicator._follows_up_from > replicator._runtime.now() + 0.5,
         "the replicator is idle",
     )
 
@@ -605,7 +605,7 @@ def idle():
 @pytest.mark.parametrize("wakes_at", [0.0, inf])
 def test_awaited_commit_is_sent_inline_once_and_wakes_only_a_long_idle_replicator(idle, wakes_at):
     replicator, stream, _ = idle
-    replicator._wakes_at = wakes_at
+    replicator._follows_up_from = wakes_at
     replicator.expedite_commit(3)
     replicator.expedite_commit(3)
     stage(replicator, b"x")
