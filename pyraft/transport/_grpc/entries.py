@@ -27,6 +27,7 @@ from .. import raft_transport_pb2 as pb
 _MIN_ENTRY_BYTES = 6
 """The minimum encoded size of an entry that has an index and a term."""
 _UNCHECKED_ENTRIES = 256  # This many entries are accepted regardless of the message size.
+_MAX_COMPARED_BYTES = 16 * 1024  # Encoding a larger entry again could cost more than it saves.
 _LOG_TYPES = {int(member): member for member in LogType}
 
 _MAX_HEADER_BYTES = 4096
@@ -77,6 +78,7 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
             raise TransportError(
                 f"unknown entry type {unknown}: the sender runs a newer version; upgrade this server"
             ) from unknown
+        _keep_time(entries[-1], message.entries[-1])
     return AppendEntriesRequest(
         decode_header(message, message.leader),
         message.term,
@@ -88,6 +90,21 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
         message.lease,
         message.outcomes,
     )
+
+
+def _keep_time(log: Log, parsed: pb.Log) -> None:
+    """Give ``log`` the timestamp that protobuf has already parsed.
+
+    The FSM thread needs the time of each batch's last entry, and finding it in ``log.encoded`` takes longer than
+    applying a command. The two parsers can disagree on an unusual encoding, which is left to ``Log``, because an
+    entry must have the same time when it is read from disk.
+    """
+    stamp = parsed.appended_at
+    seconds, nanos = stamp.seconds, stamp.nanos
+    if seconds >= 0 and nanos >= 0 and len(log.encoded) <= _MAX_COMPARED_BYTES:
+        parsed.DiscardUnknownFields()
+        if parsed.SerializeToString() == log.encoded:
+            log._appended_at = seconds * 1_000_000_000 + nanos
 
 
 def _raw_entries(data: bytes) -> Sequence[bytes]:
