@@ -39,24 +39,37 @@ def _entry_prefix(length: int) -> bytes:
     return b"\x32" + uvarint(length)
 
 
+@lru_cache(maxsize=256)
+def _uint_field(tag: bytes, value: int) -> bytes:
+    """Encode an integer field, or the start of a field of ``value`` bytes. Protobuf omits both for 0."""
+    return tag + uvarint(value) if value else b""
+
+
+@lru_cache(maxsize=64)
+def _response_start(id_: str, addr: str, protocol_version: int, term: int) -> bytes:
+    """Return the header and the term. The cache takes the header's fields, which hash faster than it does."""
+    return header_field(RpcHeader(id_, addr, protocol_version)) + _uint_field(b"\x10", term)
+
+
+@lru_cache(maxsize=64)
+def _request_start(id_: str, addr: str, protocol_version: int, term: int) -> bytes:
+    """Return the header, the term and the leader's address."""
+    leader = addr.encode()
+    return _response_start(id_, addr, protocol_version, term) + _uint_field(b"\x1a", len(leader)) + leader
+
+
 def encode_append_entries(request: AppendEntriesRequest) -> bytes:
-    address = request.header.addr.encode()
-    parts = [header_field(request.header)]
-    if request.term:
-        parts.append(b"\x10" + uvarint(request.term))
-    if address:
-        parts.append(b"\x1a" + uvarint(len(address)) + address)
-    if request.prev_log_entry:
-        parts.append(b"\x20" + uvarint(request.prev_log_entry))
-    if request.prev_log_term:
-        parts.append(b"\x28" + uvarint(request.prev_log_term))
-    if request.entries:
-        entries = [log.encoded for log in request.entries]
-        parts += chain.from_iterable(zip(map(_entry_prefix, map(len, entries)), entries, strict=True))
-    if request.leader_commit_index:
-        parts.append(b"\x38" + uvarint(request.leader_commit_index))
-    if request.lineage:
-        parts.append(LINEAGE + uvarint(len(request.lineage)) + request.lineage)
+    header = request.header
+    entries = [log.encoded for log in request.entries]
+    parts = [
+        _request_start(header.id, header.addr, header.protocol_version, request.term),
+        _uint_field(b"\x20", request.prev_log_entry),
+        _uint_field(b"\x28", request.prev_log_term),
+        *chain.from_iterable(zip(map(_entry_prefix, map(len, entries)), entries, strict=True)),
+        _uint_field(b"\x38", request.leader_commit_index),
+        _uint_field(LINEAGE, len(request.lineage)),
+        request.lineage,
+    ]
     if request.lease:
         parts.append(_LEASE + uvarint(request.lease))
     if request.outcomes:
@@ -128,13 +141,12 @@ _REQUEST_OUTCOMES, _RESPONSE_OUTCOMES = uvarint(1003 << 3 | 2), uvarint(1006 << 
 
 
 def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
-    parts = [header_field(response.header)]
-    if response.term:
-        parts.append(b"\x10" + uvarint(response.term))
-    if response.last_log:
-        parts.append(b"\x18" + uvarint(response.last_log))
-    if response.success:
-        parts.append(b"\x20\x01")
+    header = response.header
+    parts = [
+        _response_start(header.id, header.addr, header.protocol_version, response.term),
+        b"\x18" + uvarint(response.last_log) if response.last_log else b"",
+        b"\x20\x01" if response.success else b"",
+    ]
     if response.no_retry_backoff:
         parts.append(b"\x28\x01")
     if response.hint_index:
