@@ -24,6 +24,7 @@ from ...messages import (
     StandingRequest,
     TimeoutNowRequest,
     TimeoutNowResponse,
+    _new_append_request,
 )
 from .entries import pack_entries
 from .reader import MalformedError, bytes_reader
@@ -105,7 +106,7 @@ _APPEND_VERSION, _APPEND_TERM = pack("ProtocolVersion"), pack("Term")
 
 
 def decode_append_entries(fields: Fields) -> AppendEntriesRequest:
-    return AppendEntriesRequest(
+    return _new_append_request(
         get_header(fields, b"Leader"),
         get_uint(fields, b"Term"),
         get_uint(fields, b"PrevLogEntry"),
