@@ -14,7 +14,6 @@ from ...messages import RequestPreVoteRequest, RequestVoteRequest, RpcHeader
 _MAX_HEADER_BYTES = 4096
 """The maximum combined size in bytes of a server's ID and address."""
 _MAX_INT = 2**63 - 1
-_MAX_UINT = 2**64 - 1
 
 Fields = dict[bytes, Any]
 
@@ -61,11 +60,11 @@ LOG_FIELDS = (b"Index", b"Term", b"Type", b"Data", b"Extensions", b"AppendedAt")
 
 def get_uint(fields: Fields, name: bytes) -> int:
     value = fields.get(name)
+    if type(value) is int and value >= 0:  # No msgpack integer has more than 64 bits.
+        return value
     if value is None:
         return 0
-    if type(value) is not int or not 0 <= value <= _MAX_UINT:
-        raise TransportError(f"{name.decode()} must be an unsigned integer, got {value!r:.60}")
-    return value
+    raise TransportError(f"{name.decode()} must be an unsigned integer, got {value!r:.60}")
 
 
 def get_bool(fields: Fields, name: bytes) -> bool:
@@ -89,15 +88,26 @@ def get_header(fields: Fields, sender: bytes = b"") -> RpcHeader:
 
     Older servers send no ID, and some send their address only in the field named by ``sender``.
     """
+    try:
+        if addr := fields[b"Addr"]:
+            return _cached_header(fields[b"ID"], addr, fields[b"ProtocolVersion"])
+    except (KeyError, TypeError):  # A field is missing, or is a container, which cannot be hashed.
+        pass
+    return _decode_header(fields, sender)
+
+
+@lru_cache(maxsize=256, typed=True)
+def _cached_header(id_: Any, addr: Any, version: Any) -> RpcHeader:
+    """Validate a header once. The cache compares types, because True and 1.0 are not the valid version 1."""
+    return _decode_header({b"ID": id_, b"Addr": addr, b"ProtocolVersion": version}, b"")
+
+
+def _decode_header(fields: Fields, sender: bytes) -> RpcHeader:
     version = fields.get(b"ProtocolVersion") or 0
     if type(version) is not int or abs(version) > _MAX_INT:
         raise TransportError(f"ProtocolVersion must be an integer, got {version!r:.60}")
     addr = get_bytes(fields, b"Addr") or (get_bytes(fields, sender) if sender else b"")
-    return _make_header(get_bytes(fields, b"ID") or addr, addr, version)
-
-
-@lru_cache(maxsize=256)
-def _make_header(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
+    id_ = get_bytes(fields, b"ID") or addr
     # Limit the size, because headers are cached and a peer could fill the cache with large ones.
     if len(id_) + len(addr) > _MAX_HEADER_BYTES:
         raise TransportError(
@@ -105,7 +115,7 @@ def _make_header(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
             f"{_MAX_HEADER_BYTES})"
         )
     try:
-        return RpcHeader(id_.decode(), addr.decode(), protocol_version)
+        return RpcHeader(id_.decode(), addr.decode(), version)
     except UnicodeDecodeError as error:
         raise TransportError(f"the sender's ID or address is not UTF-8: {error}") from error
 
