@@ -26,7 +26,7 @@ from ...messages import (
     TimeoutNowResponse,
     _new_append_request,
 )
-from .entries import pack_entries
+from .entries import pack_entries, raw_header
 from .reader import MalformedError, bytes_reader
 from .responses import first_members_field, get_configuration
 from .values import (
@@ -41,6 +41,7 @@ from .values import (
     lineage_field,
     pack,
     pack_int,
+    pack_uint,
 )
 
 if TYPE_CHECKING:
@@ -48,50 +49,57 @@ if TYPE_CHECKING:
 
 _MAX_SNAPSHOT_BYTES = 2**60
 _MAX_SNAPSHOT_VERSION = 1
+_SMALL_ENTRY_BYTES = 4096
 
 _LOG_TYPES = {int(member): member for member in LogType}
 
 
 def encode_append_entries(request: AppendEntriesRequest) -> bytes:
-    header = request.header
-    before_entries, before_commit, before_term = _append_sender(
-        header.id, header.addr, header.protocol_version
+    header, lineage = request.header, request.lineage
+    before_entries, before_commit, end = _append_constants(
+        header.id, header.addr, header.protocol_version, request.prev_log_term, request.term
     )
-    # Go recognizes a heartbeat only if its entries are nil, not an empty array.
-    entries = (
-        b"\xc0" if request.is_heartbeat else pack_entries(request.entries, encode_log, encode_time, pack)
-    )
-    lineage = _APPEND_LINEAGE + pack(request.lineage) if request.lineage else b""
-    lease = _APPEND_LEASE + pack(request.lease) if request.lease else b""
-    outcomes = _APPEND_OUTCOMES + pack(request.outcomes) if request.outcomes else b""
+    extensions = []
+    if request.lease:
+        extensions.append(_APPEND_LEASE + pack(request.lease))
+    if lineage:
+        extensions.append(_APPEND_LINEAGE + raw_header(len(lineage)) + lineage)
+    if request.outcomes:
+        extensions.append(_APPEND_OUTCOMES + pack(request.outcomes))
     return b"".join(
         (
-            _APPEND_MAPS[bool(lineage) + bool(lease) + bool(outcomes)],
+            _APPEND_MAPS[len(extensions)],
             before_entries,
-            entries,
+            _encode_entries(request),
             before_commit,
-            pack(request.leader_commit_index),
-            lease,
-            lineage,
-            outcomes,
+            pack_uint(request.leader_commit_index),
+            *extensions,
             _APPEND_PREV_ENTRY,
-            pack(request.prev_log_entry),
-            _APPEND_PREV_TERM,
-            pack(request.prev_log_term),
-            before_term,
-            pack(request.term),
+            pack_uint(request.prev_log_entry),
+            end,
         )
     )
 
 
+def _encode_entries(request: AppendEntriesRequest) -> bytes:
+    entries = request.entries
+    # The batch encoder gains only if entries share their bytes, or are so large that each copy counts.
+    if len(entries) == 1 and len(entries[0].data) <= _SMALL_ENTRY_BYTES:
+        return pack([_log_map(entries[0])])
+    # Go recognizes a heartbeat only if its entries are nil, not an empty array.
+    return b"\xc0" if request.is_heartbeat else pack_entries(entries, encode_log, encode_time, pack_uint)
+
+
 @lru_cache(maxsize=64)
-def _append_sender(id_: str, addr: str, protocol_version: int) -> tuple[bytes, bytes, bytes]:
-    """Return the three parts of an AppendEntries request that depend only on its sender."""
-    packed_addr = pack(addr or None)
+def _append_constants(
+    id_: str, addr: str, protocol_version: int, prev_log_term: int, term: int
+) -> tuple[bytes, bytes, bytes]:
+    """Return the three parts of an AppendEntries request that depend only on its sender and its terms."""
+    packed_addr, version = pack(addr or None), _APPEND_VERSION + pack(protocol_version)
     return (
         packed_addr + _APPEND_ENTRIES,
         _APPEND_ID + pack(id_ or None) + _APPEND_LEADER + packed_addr + _APPEND_COMMIT,
-        _APPEND_VERSION + pack(protocol_version) + _APPEND_TERM,
+        _APPEND_PREV_TERM + pack(prev_log_term) + version + _APPEND_TERM + pack(term),
     )
 
 

@@ -34,6 +34,12 @@ def pack(value: Any) -> bytes:
     return packed
 
 
+@lru_cache(maxsize=256)
+def pack_uint(value: int) -> bytes:
+    """Encode an index or a term, with a cache because they recur within a request and in the next ones."""
+    return pack(value)
+
+
 def pack_int(value: int) -> bytes:
     """Encode a signed Go integer, whose encoding differs from the unsigned one for values above 127."""
     if 0 <= value <= 127:
