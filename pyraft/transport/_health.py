@@ -39,8 +39,11 @@ class Health:
     def record_connecting(self) -> None:
         self._proven_until, self._has_responded = self._now() + PROOF_SECONDS, False
 
-    def record_response(self) -> None:
-        self._proven_until, self._has_responded = self._now() + PROOF_SECONDS, True
+    def record_response(self) -> float:
+        """Record that a response has arrived, and return the current time."""
+        now = self._now()
+        self._proven_until, self._has_responded = now + PROOF_SECONDS, True
+        return now
 
     def doubt(self) -> None:
         """Require a probe, unless the connection is new: its handshakes may take longer than a request's timeout."""

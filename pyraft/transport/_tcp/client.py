@@ -383,7 +383,7 @@ class TcpPipeline(AppendPipeline):
         reader = MessageReader(self._fill)
         while reader.start_message():
             response = read_result(reader, APPEND_ENTRIES)
-            self._health.record_response()
+            now = self._health.record_response()
             if self._probe is not None:
                 self._probe.set()
                 self._probe = None
@@ -393,7 +393,7 @@ class TcpPipeline(AppendPipeline):
             if not self._sent_at:
                 return "received a response without a matching request"
             self._sent_at.popleft()
-            self._last_response_at = self._runtime.now()
+            self._last_response_at = now
             if self._closed:
                 break
             self._on_reply(response)

@@ -36,6 +36,8 @@ Each attempt copies the buffered data.
 _UNCHECKED_CONTAINERS = 256  # This many lists and maps are accepted regardless of the message size.
 _MIN_CONTAINER_BYTES = 16
 """The minimum average size of a list or map. A Go struct is larger, even when it is encoded as an array."""
+_OTHER_CODES = bytes([code for code in range(256) if not (0x80 <= code <= 0x9F or 0xDC <= code <= 0xDF)])
+"""The bytes that cannot start a list or a map."""
 _FIRST_BUFFER_BYTES = 16 * 1024
 _SMALL_REQUEST_BYTES = 2048
 """The most buffered data that is unpacked in one call. Beyond this size, the batch decoder is faster."""
@@ -190,6 +192,8 @@ class MessageReader:
             way. ``_any_append_entries`` then reads it or reports the error.
         """
         block, containers, rest = self.raw(size), self._containers, b""
+        needs_count = len(block.translate(None, _OTHER_CODES)) > _UNCHECKED_CONTAINERS
+        hook = self._count_container if needs_count else None
         try:
             value = msgpack.unpackb(
                 block,
@@ -197,8 +201,8 @@ class MessageReader:
                 max_array_len=_MAX_CONTAINER_LENGTH,
                 max_map_len=_MAX_CONTAINER_LENGTH,
                 max_ext_len=_MAX_CONTAINER_LENGTH,
-                object_hook=self._count_container,
-                list_hook=self._count_container,
+                object_hook=hook,
+                list_hook=hook,
             )
         except msgpack.ExtraData as more:  # The next request has arrived too.
             value, rest = more.unpacked, bytes(more.extra)
@@ -268,7 +272,7 @@ class MessageReader:
 
 def _is_entry_list(value: Any) -> bool:
     """Return whether ``value`` is nil or an array of map-encoded entries."""
-    return value is None or (type(value) is list and all([type(entry) is dict for entry in value]))
+    return value is None or (type(value) is list and {dict}.issuperset(map(type, value)))
 
 
 def bytes_reader(data: bytes) -> MessageReader:

@@ -86,9 +86,11 @@ class InboundConnection:
             if not self._handshake():
                 return
             while self._reader.start_message():
+                is_first = call is None
                 call, fields = read_request(self._reader)
                 self._check_caller()
-                self._transport._inbound.identify(self, self.name)
+                if is_first:
+                    self._transport._inbound.identify(self, self.name)
                 if call is INSTALL_SNAPSHOT:
                     if not self._serve_snapshot(fields):
                         return
