@@ -480,7 +480,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         try:
             if not context.add_callback(stream.end):
                 return
-            self._workers.submit(self._read_stream, stream, requests, context)
+            self._workers.submit(self._read_stream, stream, requests)
             while True:
                 response = stream.responses.get()
                 if isinstance(response, AppendEntriesResponse):
@@ -493,15 +493,14 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             stream.end()
             self._streams.drop(stream)
 
-    def _read_stream(
-        self, stream: InboundStream, requests: Iterator[PendingRequest], context: grpc.ServicerContext
-    ) -> None:
+    def _read_stream(self, stream: InboundStream, requests: Iterator[PendingRequest]) -> None:
         """Keep reading requests while earlier ones await their responses, so that the handler can batch them."""
+        sender = ""
         try:
             for pending in requests:
-                pending.context = context
-                if pending.sender:
-                    self._streams.identify(stream, pending.sender)
+                if pending.sender != sender and pending.sender:
+                    sender = pending.sender
+                    self._streams.identify(stream, sender)
                 if not stream.enqueue(pending):
                     return
         except grpc.RpcError:

@@ -30,11 +30,10 @@ CallerFilter = Callable[[Sequence[str], bytes], str | None]
 class PendingRequest:
     """A request that has been passed to the handler and whose response has not been sent yet."""
 
-    __slots__ = ("context", "response", "sender", "size_bytes", "stream")
+    __slots__ = ("response", "sender", "size_bytes", "stream")
 
     def __init__(self, size_bytes: int) -> None:
         self.response: Response | RaftError | None = None
-        self.context: grpc.ServicerContext | None = None
         self.sender = ""
         self.size_bytes = size_bytes
         self.stream: InboundStream | None = None
@@ -48,18 +47,23 @@ class PendingRequest:
                 self.stream.flush()
 
     def is_abandoned(self) -> bool:
-        # The handler may receive the request before gRPC provides its context.
-        return self.context is not None and not self.context.is_active()
+        # Asking gRPC would make the main thread wait for a lock that the stream's three threads contend for.
+        return self.stream is not None and self.stream.ended
 
 
 class PendingCall(PendingRequest):
     """A request whose response a worker is waiting for."""
 
-    __slots__ = ("responded",)
+    __slots__ = ("context", "responded")
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(0)
+        self.context: grpc.ServicerContext | None = None
         self.responded = runtime.signal()
+
+    def is_abandoned(self) -> bool:
+        # The handler may receive the request before gRPC provides its context.
+        return self.context is not None and not self.context.is_active()
 
     def respond(self, response: Response | RaftError) -> None:
         if self.response is None:
@@ -101,7 +105,7 @@ class InboundStream:
         self._not_full = runtime.signal()
         self._reader_blocked = False
         self._no_more_requests = False
-        self._ended = False
+        self.ended = False
 
     def enqueue(self, pending: PendingRequest) -> bool:
         """Queue ``pending`` and block while the queue is full. Return False if the stream has ended."""
@@ -115,9 +119,9 @@ class InboundStream:
         pending.stream = self
         if pending.response is not None:
             self.flush()
-        if full and not self._ended:
+        if full and not self.ended:
             self._not_full.wait()
-        return not self._ended
+        return not self.ended
 
     def flush(self) -> None:
         """Release the responses that are ready, in request order, up to the first request without a response."""
@@ -144,7 +148,7 @@ class InboundStream:
 
     def end(self) -> None:
         """End the stream and wake all threads that are blocked on it."""
-        self._ended = True
+        self.ended = True
         self.responses.put(None)
         self._not_full.set()
 
