@@ -96,6 +96,14 @@ def test_invalid_entries_are_rejected_even_if_the_key_is_repeated():
     assert_same_outcome(b"\x82\xa7Entries\x05\xa7Entries\xc0")
 
 
+@pytest.mark.parametrize(
+    "empty", [b"\x80", b"\x90", b"\xdc\0\0", b"\xdd\0\0\0\0", b"\xde\0\0", b"\xdf\0\0\0\0"]
+)
+def test_every_kind_of_container_counts_toward_the_limit(empty):
+    for groups in range(12, 30):
+        assert_same_outcome(b"\x81\xa1X\xdc\0" + bytes([groups]) + (b"\x9f" + empty * 15) * groups)
+
+
 def test_mutated_requests():
     rng = random.Random(0)
     for _ in range(3000):
