@@ -45,10 +45,14 @@ def _entry_prefix(length: int) -> bytes:
     return b"\x32" + uvarint(length)
 
 
+_recent_uvarint = lru_cache(maxsize=16)(uvarint)
+"""A cached ``uvarint``, because the commit index is usually the previous index of a recent request."""
+
+
 @lru_cache(maxsize=256)
 def _uint_field(tag: bytes, value: int) -> bytes:
     """Encode an integer field, or the start of a field of ``value`` bytes. Protobuf omits both for 0."""
-    return tag + uvarint(value) if value else b""
+    return tag + _recent_uvarint(value) if value else b""
 
 
 @lru_cache(maxsize=64)
