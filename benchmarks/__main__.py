@@ -66,6 +66,16 @@ def parse(argv: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--transports", default="tcp,grpc", help="for compare: comma-separated list of tcp, grpc, memory"
     )
+    parser.add_argument(
+        "--parts",
+        nargs="+",
+        default=compare.PARTS,
+        choices=compare.COSTS,
+        help="for compare: what to measure",
+    )
+    parser.add_argument(
+        "--entries", type=int, default=compare.ENTRIES, help="for compare: entries that a follower misses"
+    )
     parser.add_argument("--home", type=Path, default=HOME, help="directory for results and server data")
     parser.add_argument("--json", type=Path, help="also write the JSON results to this file")
     parser.add_argument("--fresh", action="store_true", help="discard saved results instead of resuming")
@@ -208,7 +218,9 @@ def run_compare(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         raise SystemExit(str(error)) from error
     groups = select_groups(
-        compare.groups(base, compare.ROUNDS, arguments.transports.split(",")),
+        compare.groups(
+            base, compare.ROUNDS, arguments.transports.split(","), arguments.parts, arguments.entries
+        ),
         arguments,
     )
     code = f"{machine.code_digest(CHECKOUT)}-{machine.code_digest(base)}"
@@ -218,8 +230,9 @@ def run_compare(arguments: argparse.Namespace) -> int:
     results = Results(path, make_header(arguments.home, groups), code)
     print(heading(results.header), flush=True)
     rounds.run(groups, results, run_session, arguments.home, log)
-    found = compare.ratios(groups, tables.collect_values(groups, results.sessions))
-    print("\n" + compare.report(found))
+    values = tables.collect_values(groups, results.sessions)
+    found = compare.ratios(groups, values)
+    print(f"\n{compare.report(found)}\n\n{compare.cost_report(groups, values)}")
     return 1 if compare.is_slower(found) else 0
 
 

@@ -134,7 +134,12 @@ class Cluster:
     """The server processes of one subject."""
 
     def __init__(
-        self, subject: Subject, folder: Path, servers: int = 3, config: dict[str, Any] | None = None
+        self,
+        subject: Subject,
+        folder: Path,
+        servers: int = 3,
+        config: dict[str, Any] | None = None,
+        count_work: bool = False,
     ) -> None:
         members = [[f"n{i + 1}", f"127.0.0.1:{port}"] for i, port in enumerate(free_ports(servers))]
         self.submitted = 0
@@ -144,7 +149,14 @@ class Cluster:
         self.servers: list[Server] = []
         try:
             for id, _ in members:
-                settings = {"id": id, "path": str(folder / id), "members": members, "config": config or {}}
+                settings: dict[str, Any] = {
+                    "id": id,
+                    "path": str(folder / id),
+                    "members": members,
+                    "config": config or {},
+                }
+                if count_work:
+                    settings["count_work"] = True
                 self.servers.append(Server(subject, settings, folder / f"{id}.log"))
             for server in self.servers:
                 server.wait_ready()

@@ -10,36 +10,56 @@ from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
+from statistics import median
 
-from .plan import ONE, Group, clients, outstanding, tasks
+from .counts import ROLES
+from .plan import ONE, PEAK, READS, Group, clients, tasks
 from .statistics import SLOWER, Ratio, paired_ratio, verdict
 from .subjects import CHECKOUT, PYRAFT_GRPC, PYRAFT_MEMORY, PYRAFT_TCP
 from .tables import Values, markdown
 
 TRANSPORTS = {"tcp": PYRAFT_TCP, "grpc": PYRAFT_GRPC, "memory": PYRAFT_MEMORY}
-ROUNDS = 10
+ROUNDS = 8
+"""The fewest rounds that can reach ``CONFIDENCE``."""
 THRESHOLD = 0.05
 CONFIDENCE = 0.99
-"""The confidence level of each interval. It is high because a run has ten intervals, and each can be wrong."""
-CASES = [ONE, clients(64), tasks(1024), outstanding(64), outstanding(1024)]
+"""The confidence level of each interval. It is high because a run has 14 intervals, and each can be wrong."""
+CASES = [ONE, clients(64), tasks(1024), *PEAK, *(case for case in READS if "read_index" in case.name)]
+ENTRIES = 400_000
+"""The number of entries that a follower catches up on."""
+PARTS = ("work", "load", "catch_up")
+"""The kinds of session that run by default."""
+COSTS = {
+    "work": [(role, figure) for role in ROLES for figure in ("calls", "instructions")],
+    "load": [(PEAK[-1].name, f"{role}_rss_anon_mib") for role in ROLES],
+    "catch_up": [("catch-up", "seconds")],
+    "disturbed": [("while it catches up", figure) for figure in ("p50_us", "p99_us")],
+}
+"""The cases and metrics that are compared without a verdict, by kind of session. Lower is better."""
 
 
-def groups(base: Path, rounds: int = ROUNDS, transports: Sequence[str] = ("tcp", "grpc")) -> list[Group]:
-    """Return one group per transport, with the base commit and this checkout as its subjects."""
-    return [
-        Group(
-            f"compare-{name}",
-            [
-                replace(TRANSPORTS[name], checkout=str(base), label="base"),
-                replace(TRANSPORTS[name], checkout=str(CHECKOUT), label="this"),
-            ],
-            rounds,
-            CASES,
-            seconds=1.0,
-            warm_up=0.3,
-        )
-        for name in transports
-    ]
+def groups(
+    base: Path,
+    rounds: int = ROUNDS,
+    transports: Sequence[str] = ("tcp", "grpc"),
+    parts: Sequence[str] = PARTS,
+    entries: int = ENTRIES,
+) -> list[Group]:
+    """Return one group per part and transport, with the base commit and this checkout as its subjects."""
+    found = []
+    no_snapshots, missed = {"snapshot_threshold": 1 << 40}, {"count": entries}
+    for name in transports:
+        sides = [
+            replace(TRANSPORTS[name], checkout=str(base), label="base"),
+            replace(TRANSPORTS[name], checkout=str(CHECKOUT), label="this"),
+        ]
+        found += [
+            Group(f"work-{name}", sides, 1, kind="work"),
+            Group(f"compare-{name}", sides, rounds, CASES, seconds=0.5, warm_up=0.1),
+            Group(f"catch-up-{name}", sides, 1, kind="catch_up", config=no_snapshots, options=missed),
+            Group(f"disturbed-{name}", sides, 1, kind="disturbed", config=no_snapshots, options=missed),
+        ]
+    return [group for group in found if group.kind in parts]
 
 
 def unpack(ref: str, home: Path) -> Path:
@@ -114,6 +134,19 @@ def report(found: dict[str, Ratio], threshold: float = THRESHOLD) -> str:
     for title, ratio in found.items():
         interval = f"{ratio.low:.3f}–{ratio.high:.3f} ({100 * ratio.confidence:.0f} %)"
         lines.append([title, f"{ratio.estimate:.3f}", interval, str(ratio.pairs), verdict(ratio, threshold)])
+    return markdown(lines)
+
+
+def cost_report(found: Sequence[Group], values: Values) -> str:
+    """Format the medians of ``COSTS`` as a table. A ratio below 1 means that this checkout needs less."""
+    lines = [["cost", "base", "this checkout", "ratio"]]
+    for group in found:
+        for case, figure in COSTS[group.kind]:
+            sides = [values.get((group.name, case, each.name, figure), {}) for each in group.subjects]
+            if all(sides):
+                base, this = (median(side.values()) for side in sides)
+                title = f"{group.name.rpartition('-')[2]}, {case}, {figure}"
+                lines.append([title, f"{base:,.1f}", f"{this:,.1f}", f"{this / base:.3f}" if base else "–"])
     return markdown(lines)
 
 

@@ -98,6 +98,8 @@ READS = [
     for operation, libraries in (("verify_leader", ("pyraft", "hashicorp")), ("read_index", ("pyraft",)))
     for number in (1, 64)
 ]
+PEAK = [outstanding(1024), outstanding(8192)]
+"""The windows from which a peak is taken. The libraries do not all reach theirs at the same window."""
 LOAD = [ONE, *(clients(number) for number in (16, 64, 256, 1024, 4096))]
 LOAD += [tasks(number) for number in (256, 1024, 4096)]
 LOAD += [outstanding(window) for window in (64, 1024, 8192)]
@@ -224,13 +226,13 @@ def published() -> list[Group]:
         SUBJECTS_BY_NAME[f"hashicorp-{name}-tuned"]
         for name in ("wal-tcp", "wal-grpc", "wal-cached-tcp", "boltdb-tcp")
     )
-    load = [ONE, clients(64), clients(256), tasks(1024), outstanding(8192)]
+    load = [ONE, clients(64), clients(256), tasks(1024), *PEAK]
     large = [case for case in sizes() if case.name in ("one-16384b", "outstanding-16384b")]
     no_snapshots = {"snapshot_threshold": 1 << 40}
     return [
         Group("load", [*both, wal, *other_go], 3, load, seconds=1.0, warm_up=0.3),
         Group("other", [*both, wal], 3, [*READS, *BUSY, *large], seconds=0.7, warm_up=0.1),
-        Group("servers-5", [*both, wal], 3, [outstanding(8192)], servers=5, seconds=1.0, warm_up=0.3),
+        Group("servers-5", [*both, wal], 3, PEAK, servers=5, seconds=1.0, warm_up=0.3),
         Group("idle", both, 1, kind="idle"),
         failover(2),
         Group("catch-up", both, 1, kind="catch_up", config=no_snapshots, options={"count": 10**6}),

@@ -87,7 +87,14 @@ def _summarize(group: Group, metrics: Metrics) -> str:
     shown = {case.name: case.figure for case in group.cases}
     parts = []
     for name, values in metrics.items():
-        for figure in (shown.get(name, ""), "seconds", "core_percent", "per_second", "failed"):
+        for figure in (
+            shown.get(name, ""),
+            "seconds",
+            "core_percent",
+            "per_second",
+            "instructions",
+            "failed",
+        ):
             if figure in values:
                 parts.append(f"{name} {_number(values[figure])}" if figure != "failed" else f"{name} FAILED")
                 break

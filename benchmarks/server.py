@@ -6,11 +6,13 @@ import json
 import sys
 import time
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, BinaryIO
 
 from .control import respond, serve_requests
+from .counts import WorkCounter
 from .steps import Marks, call_one_by_one, instrument
-from .workloads import WORKLOADS, commands
+from .workloads import TIMEOUT, WORKLOADS, commands
 
 SETTINGS = json.loads(sys.argv[1]) if __name__ == "__main__" else {}
 if SETTINGS.get("library"):
@@ -42,7 +44,8 @@ class ChecksumFSM(FSM):
 class RequestHandler:
     """The requests that the benchmark driver can send. Method names are part of the protocol."""
 
-    def __init__(self, raft: Raft, fsm: ChecksumFSM) -> None:
+    def __init__(self, raft: Raft, fsm: ChecksumFSM, counter: WorkCounter | None = None) -> None:
+        self._counter = counter
         self._raft = raft
         self._fsm = fsm
 
@@ -76,6 +79,22 @@ class RequestHandler:
 
     def steps(self) -> Marks:
         return self._recorder.marks
+
+    def submit(self, count: int, callers: int) -> None:
+        """Submit ``count`` commands, one at a time, from each of ``callers`` new threads."""
+
+        def call(number: int) -> None:
+            make = commands(number, 128)
+            for _ in range(count):
+                self._raft.apply(make()).result(TIMEOUT)
+
+        with ThreadPoolExecutor(callers, "caller") as pool:
+            list(pool.map(call, range(callers)))
+
+    def work(self) -> list[tuple[str, str, int, int]]:
+        """Return the calls and instructions since the previous request (see counts.py)."""
+        assert self._counter is not None
+        return self._counter.take()
 
     def write_when_leading(self, dead: str, seconds: float) -> bool:
         """Return True once this server commits a write, or False once a third server, not ``dead``, is the
@@ -135,10 +154,11 @@ def _in_memory(config: Config, fsm: ChecksumFSM, members: dict[str, str], transp
 
 def main() -> None:
     fsm = ChecksumFSM()
+    counter = WorkCounter() if SETTINGS.get("count_work") else None
     with open_server(SETTINGS, fsm) as raft:
         raft.wait_for_leader(30)
         respond(ok={"library": pyraft.__file__})
-        serve_requests(RequestHandler(raft, fsm))
+        serve_requests(RequestHandler(raft, fsm, counter))
 
 
 if __name__ == "__main__":

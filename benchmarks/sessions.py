@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from . import counts
 from .cluster import Cluster, Server, first_to_write
 from .plan import SIZE, Case, Group
 from .processes import disk_bytes, loopback_bytes, process_metrics
@@ -121,6 +122,11 @@ def shared_costs(
         if count and bytes_before is not None and bytes_after is not None:
             found[f"{name}_bytes_per_command"] = (bytes_after - bytes_before) / count
     return found
+
+
+def work(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
+    """Count the Python calls and instructions of a lone command, for each role."""
+    return {role: total for (role,), total in counts.totals(counts.measure(subject, folder), 1).items()}
 
 
 def idle(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
@@ -286,6 +292,7 @@ def failover(group: Group, subject: Subject, round: int, folder: Path) -> Metric
 
 KINDS: dict[str, Callable[[Group, Subject, int, Path], Any]] = {
     "load": load,
+    "work": work,
     "idle": idle,
     "length": length,
     "restart": restart,

@@ -1,23 +1,27 @@
-"""Break the latency of one command down into steps.
+"""Break the latency of one command down into steps, and count its work.
 
-Run: python -m benchmarks.steps [subject]
+Run: python -m benchmarks.steps [subject] [--only counts] [--functions]
 
 One caller submits commands to three servers, one at a time. Each server records a timestamp wherever a
 command passes between threads or processes. All processes share the monotonic clock, so the timestamps form
-one timeline. The output is the median time from the call to each step.
+one timeline. The output is the median time from the call to each step. A second cluster then counts the
+Python calls and instructions per command, by role and thread.
 """
 
 from __future__ import annotations
 
-import sys
+import argparse
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from . import counts
+from .cluster import Cluster
 from .subjects import CHECKOUT, SUBJECTS_BY_NAME
 from .workloads import TIMEOUT, commands
 
@@ -154,8 +158,6 @@ def timeline(leader: Marks, followers: list[Marks]) -> list[tuple[str, str, floa
 
 def measure(subject_name: str, folder: Path, count: int) -> list[tuple[str, str, float]]:
     """Return the ``timeline`` of ``count`` commands on a new cluster in ``folder``."""
-    from .cluster import Cluster
-
     with Cluster(SUBJECTS_BY_NAME[subject_name], folder) as cluster:
         leader = cluster.leader()
         for server in cluster.servers:
@@ -166,7 +168,35 @@ def measure(subject_name: str, folder: Path, count: int) -> list[tuple[str, str,
     return timeline(marks.pop(leader.id), list(marks.values()))
 
 
-def main(subject_name: str) -> None:
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    ours = [name for name, subject in SUBJECTS_BY_NAME.items() if subject.libraries == ("pyraft",)]
+    parser.add_argument("subject", nargs="?", default="pyraft-lmdb-tcp", choices=ours)
+    parser.add_argument("--only", choices=["times", "counts"], help="omit the other part")
+    parser.add_argument("--functions", action="store_true", help="also show the counts of each function")
+    parser.add_argument("--callers", type=int, default=1, help="count with this many blocking callers")
+    parser.add_argument("--checkout", type=Path, default=CHECKOUT, help="count the library in this directory")
+    arguments = parser.parse_args()
+    if arguments.callers < 1:
+        parser.error(f"--callers must be at least 1, got {arguments.callers}")
+    if arguments.only != "counts":
+        _print_times(arguments.subject)
+    if arguments.only != "times":
+        _print_counts(arguments)
+
+
+def _print_counts(arguments: argparse.Namespace) -> None:
+    subject = replace(SUBJECTS_BY_NAME[arguments.subject], checkout=str(arguments.checkout.resolve()))
+    count = max(counts.COMMANDS // arguments.callers, 40)
+    with tempfile.TemporaryDirectory(dir=_results_dir()) as folder:
+        rows = counts.measure(subject, Path(folder), count, arguments.callers)
+    print(f"{subject.name}: work per command, {arguments.callers:,} at a time")
+    print(counts.report(rows, arguments.functions))
+
+
+def _print_times(subject_name: str) -> None:
     with tempfile.TemporaryDirectory(dir=_results_dir()) as folder:
         rows = measure(subject_name, Path(folder), COMMANDS)
     print(f"{subject_name}: one command at a time, medians of {COMMANDS:,}, microseconds since the call")
@@ -187,4 +217,4 @@ def _parse_marks(marks: dict[str, dict[str, int]]) -> Marks:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1] if len(sys.argv) > 1 else "pyraft-lmdb-tcp")
+    main()
