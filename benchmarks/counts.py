@@ -21,6 +21,13 @@ from .subjects import Subject
 
 COMMANDS = 254
 """The number of commands to count, which fill the journal exactly twice."""
+_CONFIG = {
+    "heartbeat_timeout": 60.0,
+    "election_timeout": 60.0,
+    "leader_lease_timeout": 30.0,
+    "commit_timeout": 1.0,
+}
+"""Long timeouts. Otherwise, the slower the machine, the more work of timers would be counted."""
 ROLES = ("leader", "follower")
 
 
@@ -85,7 +92,7 @@ def measure(subject: Subject, folder: Path, count: int = COMMANDS, callers: int 
 
     The followers' rows add up to their average.
     """
-    with Cluster(subject, folder, count_work=True) as cluster:
+    with Cluster(subject, folder, config=_CONFIG, count_work=True) as cluster:
         leader = cluster.leader()
         leader.call("submit", count=20, callers=1)
         for server in cluster.servers:

@@ -7,6 +7,7 @@ import sys
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, BinaryIO
 
 from .control import respond, serve_requests
@@ -152,10 +153,22 @@ def _in_memory(config: Config, fsm: ChecksumFSM, members: dict[str, str], transp
     return Raft(config, fsm, store, store, snapshots, transport)
 
 
+def _campaign(raft: Raft) -> None:
+    """Campaign until there is a leader, instead of waiting for a long election timeout."""
+    for _ in range(60):
+        with suppress(RaftError):  # The other servers may not have started yet.
+            raft.campaign().result(TIMEOUT)
+        time.sleep(0.5)
+        if raft.leader_id is not None:
+            return
+
+
 def main() -> None:
     fsm = ChecksumFSM()
     counter = WorkCounter() if SETTINGS.get("count_work") else None
     with open_server(SETTINGS, fsm) as raft:
+        if counter is not None and SETTINGS["id"] == "n1":
+            _campaign(raft)
         raft.wait_for_leader(30)
         respond(ok={"library": pyraft.__file__})
         serve_requests(RequestHandler(raft, fsm, counter))
