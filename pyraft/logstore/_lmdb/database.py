@@ -22,6 +22,7 @@ from .records import (
     EncodedBatch,
     decode_append,
     encode_block,
+    join_blocks,
     log_key,
     pack_indexes,
     read_block,
@@ -138,10 +139,7 @@ class Database:
     def put(self, txn: Transaction, content: LogContent, batch: EncodedBatch, committed: int) -> LogContent:
         """Store the tail and then ``batch``, whose indexes must be unused. Return the new content."""
         first, last = batch.runs[0][0], batch.runs[-1][1]
-        append = first > content.last
-        if content.tail:
-            content = self.put_tail(txn, content)
-        self._put_blocks(txn, batch.items, append)
+        self._put_blocks(txn, join_blocks((*content.tail, *batch.items)), append=first > content.last)
         configurations = content.configurations
         if batch.configurations:
             configurations = tuple(sorted((*configurations, *batch.configurations)))
@@ -153,7 +151,7 @@ class Database:
         ).without_tail()
 
     def put_tail(self, txn: Transaction, content: LogContent) -> LogContent:
-        self._put_blocks(txn, content.tail, append=True)
+        self._put_blocks(txn, join_blocks(content.tail), append=True)
         return content.without_tail()
 
     def _put_blocks(self, txn: Transaction, items: Sequence[tuple[bytes, bytes]], append: bool) -> None:
@@ -176,23 +174,15 @@ class Database:
         if len(runs) == 1 and first <= content.first and content.last <= last:
             txn.drop(self._logs, delete=False)
             return content._replace(first=0, last=0, configurations=()).without_tail()
-        kept: list[tuple[bytes, bytes]] = []  # The remainders of partly deleted blocks.
-        with txn.cursor(self._logs) as cursor:
-            cursor.set_range(log_key(first))
-            while key := cursor.key():  # The key is empty after the last block.
-                block = read_block(key, cursor.value())
-                if block.first > last:
-                    break
-                kept.extend(remaining_blocks(block, runs))
-                cursor.delete()  # Also advances the cursor.
-            # A deletion that ends just before the tail but leaves earlier entries creates a gap. On the next
-            # open, a gap before the journal's first record would look like data loss, so move the tail too.
-            reaches_tail = last == content.tail_from - 1 and first > content.first
-            if last >= content.tail_from or reaches_tail:
-                for item in content.tail:
-                    kept.extend(remaining_blocks(read_block(*item), runs))
-                content = content.without_tail()
-            cursor.putmulti(kept)
+        kept = self._delete_blocks(txn, content, runs)
+        # A deletion that ends just before the tail but leaves earlier entries creates a gap. On the next
+        # open, a gap before the journal's first record would look like data loss, so move the tail too.
+        reaches_tail = last == content.tail_from - 1 and first > content.first
+        if last >= content.tail_from or reaches_tail:
+            for item in content.tail:
+                kept.extend(remaining_blocks(read_block(*item), runs))
+            content = content.without_tail()
+        self._put_blocks(txn, join_blocks(kept), append=False)
         configurations = tuple(
             index for index in content.configurations if not any(low <= index <= high for low, high in runs)
         )
@@ -200,6 +190,32 @@ class Database:
         if content.tail:
             return content._replace(first=first or content.tail_from, configurations=configurations)
         return content._replace(first=first, last=last, configurations=configurations).without_tail()
+
+    def _delete_blocks(
+        self, txn: Transaction, content: LogContent, runs: Sequence[tuple[int, int]]
+    ) -> list[tuple[bytes, bytes]]:
+        """Delete the blocks that ``runs`` span, and return the parts of them that must be stored again."""
+        first, last = runs[0][0], min(runs[-1][1], content.tail_from - 1)
+        kept: list[tuple[bytes, bytes]] = []
+        end = log_key(last)
+        with txn.cursor(self._logs) as cursor:
+            # Nothing remains of the blocks between the two ends of a run, so they need not be read. Verify the
+            # far end first, because with a corrupt key, that block could pass for one of them.
+            is_one_span = (
+                len(runs) == 1
+                and cursor.set_range(end)
+                and read_block(cursor.key(), cursor.value()).first <= last
+            )
+            cursor.set_range(log_key(first))
+            start = cursor.key()
+            while key := cursor.key():  # The key is empty after the last block.
+                if not (is_one_span and start < key < end):
+                    block = read_block(key, cursor.value())
+                    if block.first > last:
+                        break
+                    kept.extend(remaining_blocks(block, runs))
+                cursor.delete()  # Also advances the cursor.
+        return kept
 
 
 def _changed_metadata(before: LogContent, content: LogContent, journal: int) -> Iterator[tuple[bytes, bytes]]:
@@ -318,7 +334,7 @@ def read_entries(blocks: Iterable[Block], first: int, last: int, max_bytes: int)
 def remaining_blocks(block: Block, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the encoded blocks that remain of ``block`` after deleting the ascending ``runs``."""
     for first, last in _outside(block.first, block.last, runs):
-        yield encode_block(last, list(block.encoded(first, last)))
+        yield encode_block(last, block.encoded(first, last))
 
 
 def _outside(first: int, last: int, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:

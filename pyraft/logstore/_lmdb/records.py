@@ -1,6 +1,6 @@
 """The record formats of ``LMDBStore``. This module performs no I/O.
 
-A log record is a block of up to about 64 KiB of consecutive entries from one batch:
+A log record is a block of up to about 64 KiB of consecutive entries:
 
 - The key is the index of the *last* entry, as 8 big-endian bytes. Keys therefore sort like indexes, and the
   first key at or after an index identifies the block that contains it.
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 from zlib import crc32
 
@@ -36,6 +37,7 @@ BLOCK_BYTES = 64 * 1024
 
 MAX_INDEX = 2**64 - 1
 
+_MAX_CRC_BYTES = 5 * 1024  # zlib releases the GIL for a larger input.
 _CONFIGURATION = LogType.CONFIGURATION  # Cached for speed; see log.COMMAND.
 _INDEX = struct.Struct(">Q")
 _CRC = struct.Struct("<I")
@@ -55,13 +57,12 @@ class Block(NamedTuple):
     lengths: tuple[int, ...]
     value: bytes
 
-    def encoded(self, first: int, last: int) -> Iterator[bytes]:
-        """Yield the encoded entries from ``first`` to ``last``, inclusive."""
-        start, stop = first - self.first, last - self.first + 1
+    def encoded(self, first: int, last: int) -> list[bytes]:
+        """Return the encoded entries from ``first`` to ``last``, inclusive."""
+        start, stop, value = first - self.first, last - self.first + 1, self.value
         position = _BLOCK_HEADER + 4 * len(self.lengths) + sum(self.lengths[:start])
-        for length in self.lengths[start:stop]:
-            yield self.value[position : position + length]
-            position += length
+        offsets = accumulate(self.lengths[start:stop], initial=position)
+        return [value[begin:end] for begin, end in pairwise(offsets)]
 
     def log(self, index: int) -> Log:
         """Return the entry at ``index``. Raise CorruptStoreError if it is malformed or has a different index."""
@@ -69,7 +70,7 @@ class Block(NamedTuple):
 
     def logs(self, first: int, last: int) -> Iterator[Log]:
         """Yield the entries from ``first`` to ``last``, inclusive. Raise CorruptStoreError as ``log`` does."""
-        decode = EntryDecoder()
+        decode = EntryDecoder().__call__  # A bound method is cheaper to call than an instance.
         for index, encoded in enumerate(self.encoded(first, last), first):
             try:
                 log = decode(index, encoded)
@@ -138,7 +139,46 @@ def encode_block(last: int, encoded: list[bytes]) -> tuple[bytes, bytes]:
     body = b"".join(
         (_TAG_AND_COUNT.pack(PROTOBUF_TAG, count), struct.pack(f"<{count}I", *map(len, encoded)), *encoded)
     )
-    return key, _CRC.pack(crc32(body, crc32(key))) + body
+    return key, _CRC.pack(_checksum(key, body)) + body
+
+
+def _checksum(key: bytes, data: bytes | memoryview) -> int:
+    """Return the CRC-32 of ``key`` and ``data``. Release the GIL only for a block with a very large entry."""
+    value = crc32(key)
+    if not _MAX_CRC_BYTES < len(data) < 16 * BLOCK_BYTES:
+        return crc32(data, value)
+    for start in range(0, len(data), _MAX_CRC_BYTES):
+        value = crc32(data[start : start + _MAX_CRC_BYTES], value)
+    return value
+
+
+def join_blocks(items: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Join adjacent blocks into blocks of up to ``BLOCK_BYTES``.
+
+    The checksums are not verified again, so ``items`` must not come directly from the disk.
+    """
+    groups: list[list[tuple[bytes, bytes, int]]] = []
+    size, previous = BLOCK_BYTES, 0
+    for key, value in items:
+        last, count = int.from_bytes(key, "big"), _TAG_AND_COUNT.unpack_from(value, _CRC.size)[1]
+        size += len(value)
+        if size > BLOCK_BYTES or last - count != previous:
+            groups.append([])
+            size = len(value)
+        groups[-1].append((key, value, _BLOCK_HEADER + 4 * count))
+        previous = last
+    return [_join(group) for group in groups]
+
+
+def _join(group: list[tuple[bytes, bytes, int]]) -> tuple[bytes, bytes]:
+    """Return one block for several, each given as its key, its value and the offset of its first entry."""
+    key = group[-1][0]
+    if len(group) == 1:
+        return key, group[0][1]
+    lengths = b"".join([value[_BLOCK_HEADER:offset] for _, value, offset in group])
+    entries = [value[offset:] for _, value, offset in group]
+    body = b"".join((_TAG_AND_COUNT.pack(PROTOBUF_TAG, len(lengths) // 4), lengths, *entries))
+    return key, _CRC.pack(_checksum(key, body)) + body
 
 
 def read_block(key: bytes, value: bytes) -> Block:
@@ -153,7 +193,7 @@ def read_block(key: bytes, value: bytes) -> Block:
             f"{_INDEX.size} bytes and a value of at least {_BLOCK_HEADER} bytes"
         )
     last = int.from_bytes(key, "big")
-    if _CRC.unpack_from(value)[0] != crc32(memoryview(value)[_CRC.size :], crc32(key)):
+    if _CRC.unpack_from(value)[0] != _checksum(key, memoryview(value)[_CRC.size :]):
         raise CorruptStoreError(f"the log record that ends at index {last} does not match its checksum")
     tag, count = _TAG_AND_COUNT.unpack_from(value, _CRC.size)
     if tag != PROTOBUF_TAG:

@@ -40,13 +40,15 @@ def path(tmp_path):
 
 
 @pytest.fixture
-def filled(path):
-    """A closed store with a vote and 500 entries, each in its own block."""
-    store = LMDBStore(path, server_id="s1", sync=False)
-    for log in entries(1, 500):
-        store.store_log(log)
-    store.set(b"LastVoteCand", b"candidate-s2")
-    store.close()
+def filled(path, monkeypatch):
+    """A closed store with a vote and 500 entries, each in its own block, as release 0.4.0 stored them."""
+    with monkeypatch.context() as patch:
+        patch.setattr("pyraft.logstore._lmdb.database.join_blocks", list)
+        store = LMDBStore(path, server_id="s1", sync=False)
+        for log in entries(1, 500):
+            store.store_log(log)
+        store.set(b"LastVoteCand", b"candidate-s2")
+        store.close()
     return path
 
 

@@ -315,12 +315,8 @@ LOG_STORE = Suite(
         (
             "tail-not-flushed-before-write",
             "logstore/_lmdb/database.py",
-            (
-                "        if content.tail:\n"
-                "            content = self.put_tail(txn, content)\n"
-                "        self._put_blocks(txn, batch.items, append)"
-            ),
-            "        self._put_blocks(txn, batch.items, append)",
+            "(*content.tail, *batch.items)",
+            "batch.items",
         ),
         (
             "first-index-ignores-tail",
