@@ -41,7 +41,6 @@ from ._lmdb.errors import corrupt, open_errors, write_error
 from ._lmdb.journal import Journal, create
 from ._lmdb.records import (
     MAX_INDEX,
-    Append,
     EncodedBatch,
     encode_append,
     encode_batch,
@@ -364,15 +363,13 @@ class LMDBStore(LogStore, StableStore):
             if not content.is_followed_by(batch):
                 return False
             committed = max(content.committed, self._staged)
-            append = Append(batch.runs[0][0], batch.items, batch.configurations, committed)
-            pieces = encode_append(append)
-            size = sum(map(len, pieces))
-            tail_bytes = self._journal.used + size
-            if not self._journal.can_fit(size) or not environment.can_fit_tail(tail_bytes):
+            record = encode_append(batch, committed)
+            size = len(record)
+            if not self._journal.can_fit(size) or not environment.can_fit_tail(self._journal.used + size):
                 return False
             try:
-                self._journal.append(pieces, size)
-                self._content = content.with_appended(append)
+                self._journal.append(record)
+                self._content = content.with_appended(batch, committed)
             except OSError as error:
                 environment.disable_writes(error, self._directory.journal_file)
                 raise write_error(self._directory.journal_file, error, self._directory.data_file) from error

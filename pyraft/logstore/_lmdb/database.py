@@ -17,7 +17,6 @@ from ...log import Log
 from .environment import Environment, Transaction
 from .journal import JournalCorruptError
 from .records import (
-    Append,
     Block,
     EncodedBatch,
     decode_append,
@@ -258,15 +257,16 @@ class LogContent(NamedTuple):
         """Return whether ``batch`` has no gaps and starts right after the last entry."""
         return len(batch.runs) == 1 and (not self.last or batch.runs[0][0] == self.last + 1)
 
-    def with_appended(self, append: Append) -> LogContent:
-        """Return the content after ``append`` is added to the tail."""
+    def with_appended(self, batch: EncodedBatch, committed: int) -> LogContent:
+        """Return the content after ``batch``, which has no gaps, is added to the tail."""
+        first, last = batch.runs[0]
         return LogContent(
-            self.first or append.first,
-            append.last,
-            (*self.configurations, *append.configurations),
-            append.committed,
-            (*self.tail, *append.items),
-            self.tail_from if self.tail else append.first,
+            self.first or first,
+            last,
+            self.configurations + tuple(batch.configurations),
+            committed,
+            self.tail + tuple(batch.items),
+            self.tail_from if self.tail else first,
             self.epoch,
         )
 
@@ -284,15 +284,15 @@ def with_tail(stored: LogContent, records: Sequence[bytes]) -> LogContent:
     content = stored
     for record in records:
         try:
-            append = decode_append(record)
+            batch, committed = decode_append(record)
         except CorruptStoreError as error:
             raise JournalCorruptError(str(error)) from error
-        if content.last and append.first != content.last + 1:
+        if not content.is_followed_by(batch):
             raise JournalCorruptError(
-                f"the log has a gap or an overlap: the journal continues with entry {append.first} after "
+                f"the log has a gap or an overlap: the journal continues with entry {batch.runs[0][0]} after "
                 f"entry {content.last}"
             )
-        content = content.with_appended(append)
+        content = content.with_appended(batch, committed)
     configurations = tuple(sorted(set(content.configurations)))
     return content._replace(configurations=configurations, committed=max(stored.committed, content.committed))
 

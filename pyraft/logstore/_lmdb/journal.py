@@ -31,7 +31,6 @@ import errno
 import os
 import struct
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
@@ -55,6 +54,8 @@ _CONTENT = SECTOR - _CRC.size - _TAG.size  # The content bytes per sector.
 _LENGTH = struct.Struct("<I")
 _SEQUENCE_BITS = 16
 _TAGS = struct.Struct(f"<{SECTOR - _TAG.size}xQ")
+_SECTOR = struct.Struct(f"<{_CONTENT}sI{_TAG.size}s")
+_CONTENTS = struct.Struct(f"{_CONTENT}s")
 _ZEROS = bytes(SECTOR)
 
 
@@ -93,7 +94,7 @@ class Journal:
         self._path = path
         self._fd: int | None = None
         self.identity = identity
-        self._epoch = epoch
+        self._seed = _seed(identity)
         self._sync = sync
         self._written: list[tuple[int, int]] = []  # The offset and tag of each record written in this epoch.
         # On macOS, O_DSYNC does not flush the disk's cache.
@@ -114,7 +115,7 @@ class Journal:
             scan = _read(content, identity, epoch)
             self._blank = _blank(identity)
             self.records = scan.records
-            self._next_sequence, self.used = len(scan.records), scan.end - BLOCK
+            self._next_tag, self.used = _tag(epoch, len(scan.records)), scan.end - BLOCK
             # Erase the torn record, or its sectors could complete a later torn record with the same tag.
             if scan.torn:
                 self._write(self._blank * (scan.torn // SECTOR), scan.end)
@@ -124,28 +125,29 @@ class Journal:
 
     def can_fit(self, size: int) -> bool:
         """Return whether a record of ``size`` bytes can be appended."""
-        return size <= MAX_RECORD_BYTES and BLOCK + self.used + _size_on_disk(size) <= FILE_BYTES
+        free = (FILE_BYTES - BLOCK - self.used) // SECTOR * _CONTENT
+        return size <= MAX_RECORD_BYTES and _LENGTH.size + size <= free
 
-    def append(self, pieces: Sequence[bytes], size: int) -> None:
-        """Durably append a record made of ``pieces``, which total ``size`` bytes.
+    def append(self, data: bytes) -> None:
+        """Durably append a record.
 
         This uses a single system call, because each call can cost 5 ms if another thread is CPU-bound.
 
         Raises:
             OSError: The record may or may not be stored. The caller must not write again.
         """
-        record = b"".join((_LENGTH.pack(size), *pieces))
-        record = _encode_sectors(record, self.identity, _tag(self._epoch, self._next_sequence))
+        offset, tag = BLOCK + self.used, self._next_tag
+        record = _encode_sectors(_LENGTH.pack(len(data)) + data, self._seed, tag)
         record += self._blank * (-len(record) % BLOCK // SECTOR)
-        self._write(record, BLOCK + self.used)
-        self._written.append((BLOCK + self.used, _tag(self._epoch, self._next_sequence)))
+        self._write(record, offset)
+        self._written.append((offset, tag))
         self.used += len(record)
-        self._next_sequence += 1
+        self._next_tag = tag + 1
 
     def start_epoch(self, epoch: int) -> None:
         """Discard the current records and start ``epoch``, which the database must already have stored."""
         self._written = []  # Reset this first, because the next record overwrites the old ones.
-        self._epoch, self._next_sequence, self.used = epoch, 0, 0
+        self._next_tag, self.used = _tag(epoch, 0), 0
 
     def is_overwritten(self) -> bool:
         """Return whether a written record has vanished, as when a copy is written over the file. Thread-safe."""
@@ -260,7 +262,7 @@ class _Sectors:
     def __init__(self, content: bytes, identity: int) -> None:
         self._content = content
         self._may_be_zeros = content.startswith(_LEGACY_MAGIC)
-        self._seed = crc32(identity.to_bytes(8, "little"))
+        self._seed = _seed(identity)
         self.tags: list[int] = [tag for (tag,) in _TAGS.iter_unpack(content)]
 
     def content(self, sector: int) -> bytes:
@@ -308,19 +310,21 @@ def _tag(epoch: int, sequence: int) -> int:
     return epoch << _SEQUENCE_BITS | sequence
 
 
-def _encode_sectors(record: bytes, identity: int, tag: int) -> bytes:
+def _seed(identity: int) -> int:
+    return crc32(identity.to_bytes(8, "little"))
+
+
+def _encode_sectors(record: bytes, seed: int, tag: int) -> bytes:
     """Split ``record`` into checksummed sectors, without padding it to a block boundary."""
-    seed, packed_tag = crc32(identity.to_bytes(8, "little")), _TAG.pack(tag)
-    record = record.ljust(-(-len(record) // _CONTENT) * _CONTENT, b"\0")
-    pieces: list[bytes] = []
-    for offset in range(0, len(record), _CONTENT):
-        content = record[offset : offset + _CONTENT]
-        pieces += (content, _CRC.pack(crc32(packed_tag, crc32(content, seed))), packed_tag)
-    return b"".join(pieces)
+    packed_tag = _TAG.pack(tag)
+    sectors = []
+    for (content,) in _CONTENTS.iter_unpack(record + bytes(-len(record) % _CONTENT)):
+        sectors.append(_SECTOR.pack(content, crc32(content + packed_tag, seed), packed_tag))
+    return b"".join(sectors)
 
 
 def _blank(identity: int) -> bytes:
-    return _encode_sectors(b"\0", identity, 0)
+    return _encode_sectors(b"\0", _seed(identity), 0)
 
 
 def _size_on_disk(size: int) -> int:

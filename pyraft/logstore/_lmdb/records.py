@@ -136,9 +136,7 @@ def encode_block(last: int, encoded: list[bytes]) -> tuple[bytes, bytes]:
     """Return the key and value of a block of ``encoded`` entries that ends at index ``last``."""
     key = log_key(last)
     count = len(encoded)
-    body = b"".join(
-        (_TAG_AND_COUNT.pack(PROTOBUF_TAG, count), struct.pack(f"<{count}I", *map(len, encoded)), *encoded)
-    )
+    body = b"".join([struct.pack(f"<BI{count}I", PROTOBUF_TAG, count, *map(len, encoded)), *encoded])
     return key, _CRC.pack(_checksum(key, body)) + body
 
 
@@ -204,37 +202,18 @@ def read_block(key: bytes, value: bytes) -> Block:
     return Block(last - count + 1, last, struct.unpack_from(f"<{count}I", value, _BLOCK_HEADER), value)
 
 
-class Append(NamedTuple):
-    """The content of a journal record: blocks that extend the log without changing any existing entry.
-
-    Attributes:
-        first: The index of the first entry.
-        items: The key and value of each block, ascending and without gaps.
-        configurations: The indexes of the configuration entries in these blocks.
-        committed: The commit index that was stored with them.
-    """
-
-    first: int
-    items: list[tuple[bytes, bytes]]
-    configurations: list[int]
-    committed: int
-
-    @property
-    def last(self) -> int:
-        return int.from_bytes(self.items[-1][0], "big")
-
-
-def encode_append(append: Append) -> list[bytes]:
-    """Encode ``append`` as a journal record, returned as pieces to be concatenated."""
-    numbers = (append.committed, append.first, len(append.configurations), *append.configurations)
-    pieces = [struct.pack(f"<{len(numbers)}Q", *numbers)]
-    for key, value in append.items:
+def encode_append(batch: EncodedBatch, committed: int) -> bytes:
+    """Encode a journal record with ``batch``, which must have no gaps, and the commit index."""
+    pieces = [_APPEND_HEADER.pack(committed, batch.runs[0][0], len(batch.configurations))]
+    if batch.configurations:
+        pieces.append(struct.pack(f"<{len(batch.configurations)}Q", *batch.configurations))
+    for key, value in batch.items:
         pieces += (key, _LENGTH.pack(len(value)), value)
-    return pieces
+    return b"".join(pieces)
 
 
-def decode_append(record: bytes) -> Append:
-    """Decode a journal record.
+def decode_append(record: bytes) -> tuple[EncodedBatch, int]:
+    """Decode a journal record into its batch and its commit index.
 
     Raises:
         CorruptStoreError: The record is malformed.
@@ -263,7 +242,7 @@ def decode_append(record: bytes) -> Append:
         index = block.last + 1
     if not items:
         raise CorruptStoreError(f"the journal record that starts at index {first} contains no entries")
-    return Append(first, items, list(configurations), committed)
+    return EncodedBatch(items, [(first, index - 1)], list(configurations)), committed
 
 
 def stable_record(key: bytes, value: bytes) -> bytes:

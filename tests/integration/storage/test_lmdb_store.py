@@ -1506,9 +1506,9 @@ LMDBStore(sys.argv[1]).close()
     ("record", "finding"),
     [
         (b"short", "cannot decode a record"),
-        (b"".join(records.encode_append(records.Append(1, [], [], 0))), "no entries"),
+        (records.encode_append(records.EncodedBatch([], [(1, 1)], []), 0), "no entries"),
         (
-            b"".join(records.encode_append(records.Append(1, [records.encode_block(9, [b"x"])], [], 0))),
+            records.encode_append(records.EncodedBatch([records.encode_block(9, [b"x"])], [(1, 1)], []), 0),
             "entry 9, but entry 1 was expected",
         ),
     ],

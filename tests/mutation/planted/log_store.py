@@ -114,12 +114,12 @@ LOG_STORE = Suite(
             "entries-published-before-write",
             "logstore/lmdb_store.py",
             (
-                "                self._journal.append(pieces, size)\n"
-                "                self._content = content.with_appended(append)\n"
+                "                self._journal.append(record)\n"
+                "                self._content = content.with_appended(batch, committed)\n"
             ),
             (
-                "                self._content = content.with_appended(append)\n"
-                "                self._journal.append(pieces, size)\n"
+                "                self._content = content.with_appended(batch, committed)\n"
+                "                self._journal.append(record)\n"
             ),
         ),
         (
@@ -203,7 +203,7 @@ LOG_STORE = Suite(
         (
             "sequence-not-incremented",
             "logstore/_lmdb/journal.py",
-            "        self._next_sequence += 1\n",
+            "        self._next_tag = tag + 1\n",
             "",
         ),
         (
@@ -215,8 +215,8 @@ LOG_STORE = Suite(
         (
             "journal-capacity-off-by-one-block",
             "logstore/_lmdb/journal.py",
-            "BLOCK + self.used + _size_on_disk(size) <= FILE_BYTES",
-            "self.used + _size_on_disk(size) <= FILE_BYTES",
+            "FILE_BYTES - BLOCK - self.used",
+            "FILE_BYTES - self.used",
         ),
         (
             "record-size-not-limited",
@@ -233,20 +233,20 @@ LOG_STORE = Suite(
         (
             "sequence-reset-on-reopen",
             "logstore/_lmdb/journal.py",
-            "self._next_sequence, self.used = len(scan.records), scan.end - BLOCK",
-            "self._next_sequence, self.used = 0, scan.end - BLOCK",
+            "self._next_tag, self.used = _tag(epoch, len(scan.records)), scan.end - BLOCK",
+            "self._next_tag, self.used = _tag(epoch, 0), scan.end - BLOCK",
         ),
         (
             "journal-keeps-old-epoch",
             "logstore/_lmdb/journal.py",
-            "self._epoch, self._next_sequence, self.used = epoch, 0, 0",
-            "self._next_sequence, self.used = 0, 0",
+            "self._next_tag, self.used = _tag(epoch, 0), 0",
+            "self._next_tag, self.used = _tag(epoch - 1, 0), 0",
         ),
         (
             "new-epoch-keeps-sequence",
             "logstore/_lmdb/journal.py",
-            "self._epoch, self._next_sequence, self.used = epoch, 0, 0",
-            "self._epoch, self.used = epoch, 0",
+            "self._next_tag, self.used = _tag(epoch, 0), 0",
+            "self._next_tag, self.used = _tag(epoch, self._next_tag & 0xFFFF), 0",
         ),
         (
             "journal-identity-not-checked",
@@ -285,8 +285,8 @@ LOG_STORE = Suite(
         (
             "commit-index-not-journaled",
             "logstore/lmdb_store.py",
-            ("committed = max(content.committed, self._staged)\n            append"),
-            ("committed = content.committed\n            append"),
+            ("committed = max(content.committed, self._staged)\n            record"),
+            ("committed = content.committed\n            record"),
         ),
         (
             "epoch-not-stored",
@@ -333,7 +333,7 @@ LOG_STORE = Suite(
         (
             "map-capacity-not-checked",
             "logstore/lmdb_store.py",
-            "if not self._journal.can_fit(size) or not environment.can_fit_tail(tail_bytes):",
+            "if not self._journal.can_fit(size) or not environment.can_fit_tail(self._journal.used + size):",
             "if not self._journal.can_fit(size):",
         ),
         (

@@ -40,7 +40,7 @@ def reopened(path, epoch=1):
 
 
 def append(journal, record):
-    journal.append([record[:3], record[3:]], len(record))
+    journal.append(record)
 
 
 def tear(path, record, sectors, epoch=1):
@@ -328,7 +328,9 @@ def test_short_write_raises_error(path, monkeypatch):
 
 
 def test_record_length_beyond_file_is_corruption(path):
-    blocks = journal._encode_sectors((10**6).to_bytes(4, "little") + b"x", IDENTITY, journal._tag(1, 0))
+    blocks = journal._encode_sectors(
+        (10**6).to_bytes(4, "little") + b"x", journal._seed(IDENTITY), journal._tag(1, 0)
+    )
     with path.open("r+b") as file:
         file.seek(BLOCK)
         file.write(blocks)
