@@ -108,6 +108,9 @@ class Journal:
                 "lost; the directory may have been copied incompletely"
             ) from None
         try:
+            if sys.platform == "linux":
+                # Readahead would cache the file in large folios, and each write would scan a whole folio.
+                os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_RANDOM)
             if sync:  # The last record, or the erasure of a torn one, may be visible but not durable.
                 adopt_file(self._fd, FILE_BYTES)
             content = os.pread(self._fd, FILE_BYTES + 1, 0)

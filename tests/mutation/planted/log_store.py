@@ -65,8 +65,8 @@ LOG_STORE = Suite(
         (
             "sector-crc-omits-identity",
             "logstore/_lmdb/journal.py",
-            'self._seed = crc32(identity.to_bytes(8, "little"))',
-            "self._seed = 0",
+            'return crc32(identity.to_bytes(8, "little"))',
+            "return 0",
         ),
         (
             "garbage-treated-as-torn",
@@ -390,7 +390,7 @@ LOG_STORE = Suite(
         (
             "record-continuity-not-checked",
             "logstore/_lmdb/database.py",
-            "if content.last and append.first != content.last + 1:",
+            "if not content.is_followed_by(batch):",
             "if False:",
         ),
         (

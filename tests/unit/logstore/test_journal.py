@@ -182,7 +182,7 @@ def test_blocks_of_acknowledged_records_are_never_rewritten(path):
     write = file._write
     file._write = lambda blocks, at: (written.append((at, len(blocks))), write(blocks, at))
     for size in (0, 1, 500, 504, 4000, 5000, 1):
-        file.append([b"x" * size], size)
+        file.append(b"x" * size)
     file.close()
 
     end = BLOCK
