@@ -32,6 +32,8 @@ _SLOWNESS_DECAY_TIMEOUTS = 16
 MAX_READ_ENTRIES = 512
 MAX_READ_BYTES = 256 * 1024
 """The limits for one read from the log store, which then holds the GIL for about a millisecond."""
+_QUIET_READ_ENTRIES = 2048
+"""The read size while no commands are arriving. Each read costs the peer a transaction."""
 _DELAY_FACTOR = 2.0
 """The delay after a read from the log store, as a multiple of the read's duration.
 
@@ -221,9 +223,8 @@ class SendWindow:
 class CatchUpThrottle:
     """The throttle on reads from the log store for a peer that is far behind.
 
-    Decoding entries holds the GIL, which every new command also needs. The log store is therefore read in
-    chunks with delays between them, and the chunks are smaller and the delays longer while commands are
-    arriving.
+    Decoding entries holds the GIL, which every new command also needs. While commands are arriving, the log
+    store is therefore read in small chunks with delays between them.
 
     Replicator thread only.
 
@@ -237,7 +238,7 @@ class CatchUpThrottle:
         self._end = end  # the last log index at the latest check
         self._end_when_read = end  # the last log index at the latest read
         self._grew_at = -_BUSY_PERIOD  # when the log was last seen to grow
-        self._is_busy = False  # whether the latest read competed with commands
+        self._is_busy = False  # whether small reads were enough to catch up, at the latest read
         self.read_count = _BUSY_READ_ENTRIES
         self.resume_at = 0.0
 
@@ -249,19 +250,25 @@ class CatchUpThrottle:
     def start_read(self) -> int:
         """Return the maximum number of entries for the next read. ``MAX_READ_BYTES`` also applies."""
         self._is_busy = self._check_busy()
+        if self._is_quiet():
+            return _QUIET_READ_ENTRIES
         return _BUSY_READ_ENTRIES if self._is_busy else MAX_READ_ENTRIES
 
     def finish_read(self, started_at: float) -> None:
         """Schedule a delay that leaves the GIL to other threads, after a read that started at the given time."""
+        if self._is_quiet():
+            return
         now = self._runtime.now()
         min_delay = _BUSY_DELAY if self._is_busy else 0.0
         self.resume_at = now + min(max((now - started_at) * _DELAY_FACTOR, min_delay), _MAX_DELAY)
 
     def _check_busy(self) -> bool:
-        """Return whether commands are arriving, but slowly enough for the peer to catch up in small chunks."""
+        """Return whether commands arrive slowly enough for the peer to catch up in small chunks."""
         grown, self._end_when_read = self._end - self._end_when_read, self._end
-        is_quiet = self._runtime.now() - self._grew_at >= _BUSY_PERIOD
-        return not is_quiet and 2 * grown < self.read_count
+        return 2 * grown < self.read_count
+
+    def _is_quiet(self) -> bool:
+        return self._runtime.now() - self._grew_at >= _BUSY_PERIOD
 
 
 class _TokenReleased(NamedTuple):
