@@ -75,25 +75,26 @@ class WakeupChain:
         """Wake a waiter now if a lane is free, or else after the waiters that are ahead of it."""
         # Append before trying to take a lane, because a thread that frees a lane checks the queue afterward.
         self._waiters.append(waiter)
-        if self._take_lane():
+        if self._free and self._take_lane():  # Most callers of a batch find no free lane.
             self.wake_next()
 
     def wake_next(self) -> None:
         """Pass the current lane to the next waiter, or free it. Every woken thread calls this once."""
         while True:
-            try:
-                waiter = self._waiters.popleft()
-            except IndexError:
-                if len(self._free) < self._width:  # ``reset_lanes`` may have created surplus lanes
-                    self._free.append(None)
-                if not self._waiters:
-                    self._handle_empty()
+            while self._waiters:
+                try:
+                    waiter = self._waiters.popleft()
+                except IndexError:  # another lane has taken the last one
+                    break
+                self.moved += 1
+                if waiter.wake():
                     return
-                if not self._take_lane():
-                    return
-                continue
-            self.moved += 1
-            if waiter.wake():
+            if len(self._free) < self._width:  # ``reset_lanes`` may have created surplus lanes
+                self._free.append(None)
+            if not self._waiters:
+                self._handle_empty()
+                return
+            if not self._take_lane():
                 return
 
     def call_when_empty(self, call: Callable[[], None]) -> bool:
@@ -106,7 +107,7 @@ class WakeupChain:
             False if waiting is not worthwhile, because no thread is being woken or the chain was widened by
             ``hurry``. In that case, ``call`` is not run.
         """
-        if self._width > self._usual_width:
+        if self._width > self._usual_width or not self._is_busy():
             return False
         # Append before checking the lanes, because a thread that frees a lane then checks for a callback.
         self._on_empty.append(call)
@@ -154,6 +155,8 @@ class WakeupChain:
         """Handle an empty queue: restore the usual width if that is due, and run the scheduled callback."""
         if self.moved >= self._narrow_at:
             self._width = self._usual_width
+        if not self._on_empty:
+            return
         try:
             call = self._on_empty.popleft()
         except IndexError:
@@ -161,8 +164,6 @@ class WakeupChain:
         call()
 
     def _take_lane(self) -> bool:
-        if not self._free:  # true for most callers of a batch, and cheaper than the exception
-            return False
         try:
             self._free.pop()
         except IndexError:

@@ -30,6 +30,10 @@ def future(kind=RaftFuture):
 # -- waiting --
 
 
+def waiting(f):
+    return (f._signal is not None) + len(f._queue("_wakers"))
+
+
 def test_result_returns_the_value_that_was_set():
     f = future()
     f.set_result(7)
@@ -55,11 +59,22 @@ def test_result_raises_the_error_and_exception_returns_it():
 def test_several_waiters_get_the_same_result():
     f = future()
     waiters = [in_thread(lambda: f.result(WAIT_TIMEOUT)) for _ in range(5)]
-    eventually(lambda: len(f._queue("_wakers")) == 5, "all waiters are registered")
+    eventually(lambda: waiting(f) == 5, "all waiters are registered")
 
     f.try_set_result("done")
 
     assert [joined() for joined in waiters] == ["done"] * 5
+
+
+def test_one_blocked_caller_allocates_no_queue():
+    f = future()
+    waiter = in_thread(lambda: f.result(WAIT_TIMEOUT))
+    eventually(lambda: f._signal is not None, "the waiter is registered")
+
+    f.set_result("done")
+
+    assert waiter() == "done"
+    assert not vars(f)
 
 
 def test_timed_out_wait_leaves_future_pending():
@@ -77,7 +92,7 @@ def test_timed_out_wait_leaves_future_pending():
 def test_huge_timeout_is_accepted(timeout):
     f = future()
     waiter = in_thread(lambda: f.result(timeout))
-    eventually(lambda: len(f._queue("_wakers")) == 1, "the waiter is registered")
+    eventually(lambda: waiting(f) == 1, "the waiter is registered")
 
     f.set_result("done")
 
@@ -122,12 +137,12 @@ def test_blocking_callback_does_not_delay_waiter():
     entered, leave = threading.Event(), threading.Event()
     f.add_done_callback(lambda _: (entered.set(), leave.wait(WAIT_TIMEOUT)))
     waiter = in_thread(lambda: f.result(WAIT_TIMEOUT))
-    eventually(lambda: len(f._queue("_wakers")) == 1, "the waiter is registered")
+    eventually(lambda: waiting(f) == 1, "the waiter is registered")
     finisher = in_thread(lambda: f.try_set_result("done"))
     assert entered.wait(WAIT_TIMEOUT)
 
     try:
-        eventually(lambda: len(f._queue("_wakers")) == 0, "no waiter is left")
+        eventually(lambda: waiting(f) == 0, "no waiter is left")
         assert waiter() == "done"
     finally:
         leave.set()
@@ -543,7 +558,7 @@ def test_two_loops_can_await_the_same_future():
         return await f
 
     loops = [in_thread(lambda: asyncio.run(main())) for _ in range(2)]
-    eventually(lambda: len(f._queue("_wakers")) == 2, "both wait")
+    eventually(lambda: waiting(f) == 2, "both wait")
 
     f.try_set_result("done")
 

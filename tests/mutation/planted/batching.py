@@ -208,7 +208,7 @@ BATCH_DELAY = Suite(
         (
             "batch-delay-waits-for-slow-chain",
             "runtime/wakeups.py",
-            "        if self._width > self._usual_width:\n            return False\n",
+            "self._width > self._usual_width or ",
             "",
         ),
         (

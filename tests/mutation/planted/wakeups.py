@@ -13,7 +13,7 @@ WAKEUP_CHAIN = Suite(
             "runtime/wakeups.py",
             (
                 "        self._waiters.append(waiter)\n"
-                "        if self._take_lane():\n"
+                "        if self._free and self._take_lane():\n"
                 "            self.wake_next()\n"
             ),
             (
@@ -61,8 +61,8 @@ WAKEUP_CHAIN = Suite(
         (
             "wait-ends-after-first-interval",
             "runtime/threads.py",
-            (" or remaining <= interval:\n                return False\n"),
-            (":\n                return False\n            if remaining <= interval: return True\n"),
+            (" or is_last:\n                return False\n"),
+            (":\n                return False\n            if is_last: return True\n"),
         ),
         (
             "interrupt-leaks-lane",

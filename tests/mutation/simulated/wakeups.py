@@ -99,10 +99,10 @@ MUTANTS = [
     Mutant(
         "future-not-rechecked-after-registering",
         "futures.py",
-        '        self._queue("_wakers").append(wake)  # separate from the callbacks, which may block\n'
+        '            self._queue("_wakers").append(signal.set)  # separate from the callbacks, which may block\n'
         "        if self._is_done:\n"
         "            return\n",
-        '        self._queue("_wakers").append(wake)\n',
+        '            self._queue("_wakers").append(signal.set)\n',
         "a future may finish between the first check and the registration of the waiter",
         threads=True,
     ),

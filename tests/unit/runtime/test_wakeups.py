@@ -104,7 +104,7 @@ def test_lost_lanes_are_restored():
 
 @pytest.mark.parametrize(
     ("function", "is_freed_first"),
-    [(WakeupChain.wake_next, True), (WakeupChain.wake, False), (WakeupChain._take_lane, False)],
+    [(WakeupChain.wake_next, True), (WakeupChain.wake, False)],
 )
 def test_waiter_arriving_while_only_lane_is_released_gets_it(function, is_freed_first):
     def make():
@@ -349,7 +349,7 @@ def test_interrupted_wait_wakes_next_waiter():
     lanes._free.clear()  # all lanes are in use, one by the first signal's waiter
 
     class Interrupting:
-        def acquire(self, timeout):
+        def acquire(self, blocking, timeout):
             assert interrupted.wake()  # it gets a lane just before the interrupt
             raise KeyboardInterrupt
 
@@ -415,7 +415,7 @@ def test_timeout_or_poll_during_progress_does_not_repair_lanes(monkeypatch):
 
     def is_set_too_late(signal, then):
         class Lock:
-            def acquire(self, timeout):
+            def acquire(self, blocking, timeout):
                 signal.set()
                 then()
                 return False
@@ -502,7 +502,7 @@ def test_runtime_tracks_and_hurries_pending_callers():
     runtime, calls = ThreadRuntime(), []
     futures = [ApplyFuture(runtime) for _ in range(3)]
     waiting = [in_thread(future.result) for future in futures]
-    eventually(lambda: all("_wakers" in future.__dict__ for future in futures), "all waiters are registered")
+    eventually(lambda: all(future._signal is not None for future in futures), "all waiters are registered")
     assert not runtime.after_callers(called(calls))
     other = runtime.caller_signal()
     in_thread(other.wait)
