@@ -70,7 +70,7 @@ class Block(NamedTuple):
 
     def logs(self, first: int, last: int) -> Iterator[Log]:
         """Yield the entries from ``first`` to ``last``, inclusive. Raise CorruptStoreError as ``log`` does."""
-        decode = EntryDecoder().__call__  # A bound method is cheaper to call than an instance.
+        decode = EntryDecoder()
         for index, encoded in enumerate(self.encoded(first, last), first):
             try:
                 log = decode(index, encoded)

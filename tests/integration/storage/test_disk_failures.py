@@ -103,8 +103,9 @@ def test_corrupt_directory_is_rejected_and_suggested_fix_works(tmp_path, damage)
         cluster.check_nothing_lost()
 
 
-def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
+def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path, monkeypatch):
     """Opening the store reads only the ends of the log; the FSM thread reads the rest."""
+    monkeypatch.setattr("pyraft.logstore._lmdb.database.join_blocks", list)  # or the log is a single block
     with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         victim = cluster.members[cluster.start().followers(of=cluster.leader())[0].id]
         for _ in range(3):  # a lagging follower would store all entries in one block

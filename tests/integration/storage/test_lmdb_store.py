@@ -1545,3 +1545,17 @@ def test_killed_reader_in_another_process_does_not_grow_file(path):
 def test_space_is_reserved_for_every_page_size(page_bytes):
     """Moving a journal record changes at least a leaf, a branch and the free list in each database."""
     assert environment.space_for_tail(0, page_bytes) >= 10 * page_bytes
+
+
+def test_compaction_does_not_delete_later_entries_because_of_a_corrupt_key(path):
+    for first in (1, 11, 21, 31):
+        store = LMDBStore(path, sync=False)
+        store.store_logs(entries(first, first + 9))
+        store.close()
+    with lmdb.open(str(path), max_dbs=2) as env, env.begin(env.open_db(b"logs"), write=True) as txn:
+        txn.put(records.log_key(22), txn.pop(records.log_key(30)))
+    store = LMDBStore(path, sync=False)
+
+    with pytest.raises(CorruptStoreError, match="checksum"):
+        store.delete_range(1, 25)
+    store.close()
