@@ -93,6 +93,7 @@ def _summarize(group: Group, metrics: Metrics) -> str:
             "core_percent",
             "per_second",
             "instructions",
+            "p50_us",
             "failed",
         ):
             if figure in values:

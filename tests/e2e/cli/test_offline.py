@@ -261,7 +261,8 @@ def flip(path, at):
     path.write_bytes(data)
 
 
-def test_check_reports_corrupt_entries_and_how_to_recover(tmp_path, capsys):
+def test_check_reports_corrupt_entries_and_how_to_recover(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("pyraft.logstore._lmdb.database.join_blocks", list)  # Keep the blocks small.
     logs = [{"data": commands.write({f"key{number}": bytes(3000)})} for number in range(40)]
     make_directory(tmp_path / "n1", logs=logs)
     data = (tmp_path / "n1" / "data.mdb").read_bytes()
