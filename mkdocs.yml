@@ -7,6 +7,7 @@ theme:
   name: readthedocs
   highlightjs: false
   navigation_depth: 3
+hooks: [tools/site_pages.py]
 extra_css: [site.css]
 markdown_extensions:
   - codehilite: {noclasses: true, guess_lang: false}
@@ -19,30 +20,31 @@ validation:
 
 nav:
   - index.md
-  - glossary.md
   - Tutorial:
       - tutorial/1-replicated-counter.md
       - tutorial/2-key-value-store.md
       - tutorial/3-locks-and-queues.md
       - tutorial/4-testing-with-faults.md
-  - How-to guides:
+  - Library:
       - how-to/write-a-state-machine.md
-      - how-to/replicate-a-domain-model.md
-      - how-to/keep-state-in-sqlite.md
-      - how-to/deploy-a-new-release.md
       - how-to/read-consistently.md
       - how-to/handle-leadership.md
-      - how-to/use-the-client.md
-      - how-to/run-under-gunicorn.md
-      - how-to/serve-feature-flags.md
-      - how-to/run-a-cron-job-once.md
-      - how-to/embed-the-server.md
-      - how-to/integrations.md
-      - how-to/run-patroni.md
-      - how-to/test-with-the-simulator.md
       - how-to/write-a-store-or-transport.md
+      - how-to/replicate-a-domain-model.md
+      - how-to/keep-state-in-sqlite.md
+      - how-to/embed-the-server.md
+      - how-to/deploy-a-new-release.md
+      - how-to/test-with-the-simulator.md
       - how-to/migrate-from-go.md
       - how-to/migrate-from-pysyncobj.md
+  - Key-value store:
+      - how-to/use-the-client.md
+      - how-to/serve-feature-flags.md
+      - how-to/run-a-cron-job-once.md
+  - Integrations:
+      - how-to/run-under-gunicorn.md
+      - how-to/integrations.md
+      - how-to/run-patroni.md
   - Operations:
       - operations/deploy.md
       - operations/security.md
@@ -63,6 +65,8 @@ nav:
       - reference/metrics.md
       - reference/errors.md
       - reference/performance.md
+      - glossary.md
+      - CHANGELOG.md
   - Python API:
       - reference/api/index.md
       - reference/api/pyraft.md
@@ -86,6 +90,7 @@ nav:
       - reference/api/pyraft.testing.sim_kv.md
       - reference/compatibility.md
   - Design:
+      - ARCHITECTURE.md
       - design/threads.md
       - design/replication.md
       - design/elections-and-empty-disks.md

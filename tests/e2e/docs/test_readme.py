@@ -1,5 +1,6 @@
 """Tests for the README's examples and the tutorial's three-process counter."""
 
+import asyncio
 import re
 import shutil
 import subprocess
@@ -8,13 +9,16 @@ import sys
 import pytest
 
 from pyraft.server import Server
+from pyraft.testing import local_cluster
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import kill_all
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
 
 README = (PROJECT / "README.md").read_text(encoding="utf-8")
-PROGRAM, PARTS_PROGRAM, CLIENT_PROGRAM, EMBED_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PROGRAM, COROUTINES, PARTS_PROGRAM, CLIENT_PROGRAM, EMBED_PROGRAM = re.findall(
+    r"```python\n(.*?)```", README, re.DOTALL
+)
 TUTORIAL = (PROJECT / "docs" / "tutorial" / "1-replicated-counter.md").read_text(encoding="utf-8")
 QUICKSTART = PROJECT / "examples" / "quickstart.py"
 EXAMPLE = PROJECT / "examples" / "first_cluster.py"
@@ -61,6 +65,20 @@ def test_the_quickstart_prints_the_output_shown_in_the_readme(tmp_path):
 
     assert run_program(program, tmp_path) == "counter: 5\n"
     assert 'python examples/quickstart.py      # prints "counter: 5"' in README
+
+
+def test_the_coroutines_write_and_read_on_every_server():
+    names = {}
+    exec(
+        PROGRAM.partition("members =")[0] + COROUTINES.replace("timeout=5", f"timeout={WAIT_TIMEOUT}"), names
+    )
+
+    with local_cluster(names["Counter"]) as servers:
+        assert [asyncio.run(names["add_one"](raft)) for raft in servers] == [1, 2, 3]
+        assert [asyncio.run(names["get"](raft)) for raft in servers] == [3, 3, 3]
+
+        exec(COROUTINES.replace("timeout=5", "timeout=0"), names)
+        assert asyncio.run(names["add_one"](servers[0])) == "not applied"
 
 
 def test_the_example_with_custom_parts_starts_twice(tmp_path):

@@ -3,12 +3,14 @@
 import os
 import signal
 import socket
+import subprocess
 from contextlib import suppress
 
 import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.embedded import STATE, Site, kill_all, pid_of, starts, wait_until_gone
+from tests.support.embedded import ROOT, STATE, Site, kill_all, pid_of, starts, wait_until_gone
+from tests.support.markdown import blocks_of
 
 pytestmark = pytest.mark.slow
 
@@ -165,3 +167,25 @@ def test_gunicorn_deploys_and_rolls_back_through_a_symlink(site):
             current.symlink_to(version)
             master.send_signal(reload)
             site.wait_for(lambda page: page["version"] == version, f"release {version} serves")  # noqa: B023
+
+
+def test_commands_of_the_how_to_page_deploy_and_go_back(site):
+    page = (ROOT / "docs" / "how-to" / "run-under-gunicorn.md").read_text(encoding="utf-8")
+    blocks = [block.code for block in blocks_of(page, "page") if "/srv/myapp" in block.code]
+    start, deploy = (code.replace("/srv/myapp", str(site.home)) for code in blocks)
+    source = EMBED.replace('"data"', 'os.environ["DATA"]') + COUNTER_APP
+    for version in "12":
+        release = site.home / "releases" / version
+        release.mkdir(parents=True)
+        (release / "state.py").write_text(STATE.format(version=version))
+        (release / "web.py").write_text(source)
+    (site.home / "current").symlink_to("releases/1")
+    command = [*start.removesuffix("web:app\n").split(), "--timeout", "100", "--bind", site.address]
+    with site.running(source, *command, linger=600):
+        assert site.get(1)["version"] == "1"
+
+        subprocess.run(["sh", "-ec", deploy], check=True)
+        assert site.wait_for(lambda page: page["version"] == "2", "release 2 serves")["total"] == 1
+
+        subprocess.run(["sh", "-ec", deploy.replace("releases/2", "releases/1")], check=True)
+        assert site.wait_for(lambda page: page["version"] == "1", "release 1 serves")["total"] == 1
