@@ -102,6 +102,19 @@ PUBLIC_MODULES: dict[str, list[str] | None] = {
 
 A list is kept here if making it the module's `__all__` would remove released names from `import *`.
 """
+FIRST_NAMES = ["Raft", "FSM", "ApplyFuture", "Config", "LogStore", "Transport"]
+"""The names with which the API index begins."""
+TOPICS = {
+    "State machines": ["fsm", "log"],
+    "Futures": ["futures"],
+    "Settings and membership": ["config", "configuration"],
+    "Status and events": ["status", "observers", "core"],
+    "Bootstrap and recovery": ["raft", "recovery"],
+    "Storage": ["logstore", "snapshots"],
+    "Ready-made state machines": ["store"],
+    "Clients and web applications": ["client", "embedding"],
+}
+"""The topics under which the API index lists the other names of `pyraft`, by the submodule that defines them."""
 INTERNAL = re.compile(r"\bThis\s+\w+\s+is\s+internal\b|\bInternal[.:]")
 """The words with which a docstring keeps a member of a public class out of the reference."""
 MAX_SIGNATURE_WIDTH = 90
@@ -357,14 +370,36 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
 
 def api_index() -> Iterator[str]:
     yield "# Python API"
+    yield "Start with these names, which you import from [`pyraft`](pyraft.md):"
+    top = exports("pyraft")
+    rows = [[link("pyraft", name, top[name], "index"), summary(top[name])] for name in FIRST_NAMES]
+    yield table(["Name", "Summary"], rows)
+    yield "[Errors](../errors.md) lists the exceptions, and says which of them allow a retry."
+    yield "## Other names in `pyraft`"
+    yield table(["Topic", "Names"], [[topic, ", ".join(links)] for topic, links in links_by_topic().items()])
+    yield "## Other modules"
+    others = [path for path in PUBLIC_MODULES if path != "pyraft"]
+    yield table(["Module", "Summary"], [[f"[`{path}`]({path}.md)", summary(module(path))] for path in others])
     yield (
-        "Import public names from these modules. All other modules and names are internal and may change, except\n"
-        "for those that are [kept for compatibility](../compatibility.md). A class does not repeat the methods that\n"
-        "its base classes describe."
+        "Modules and names that these pages do not list are internal and may change, except for those that are\n"
+        "[kept for compatibility](../compatibility.md). A class does not repeat the methods that its base classes\n"
+        "describe."
     )
-    for path in PUBLIC_MODULES:
-        yield from [f"## [`{path}`]({path}.md)", summary(module(path))]
-        yield ",\n".join(link(path, name, obj, "index") for name, obj in sorted_exports(path))
+
+
+def links_by_topic() -> dict[str, list[str]]:
+    """Return links to the names of `pyraft`, except for the first names and the errors."""
+    topic_of = {source: topic for topic, sources in TOPICS.items() for source in sources}
+    found: dict[str, list[str]] = {topic: [] for topic in TOPICS}
+    skipped = {*FIRST_NAMES, *errors()}
+    for name, obj in sorted_exports("pyraft"):
+        if name in skipped:
+            continue
+        source = obj.path.split(".")[1]
+        if source not in topic_of:
+            raise LookupError(f"{obj.path} has no topic in the API index: add {source!r} to TOPICS")
+        found[topic_of[source]].append(link("pyraft", name, obj, "index"))
+    return found
 
 
 def sorted_exports(path: str) -> list[tuple[str, griffe.Object]]:
