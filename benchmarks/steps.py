@@ -87,10 +87,10 @@ def instrument() -> Recorder:
         if request.entries:  # the request is encoded and sent right after this
             recorder.first("sent", request.entries[0].index)
 
-    def report(inner: Any, answers: Any, request: Any, *arguments: Any) -> None:
+    def report(inner: Any, answers: Any, request: Any, *arguments: Any) -> Any:
         if request.entries:
             recorder.first("answered", request.entries[0].index)
-        inner(answers, request, *arguments)
+        return inner(answers, request, *arguments)
 
     def record_commit(inner: Any, commits: Any, before: int, commit: int) -> None:
         recorder.first("committed", commit)
