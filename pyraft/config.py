@@ -34,7 +34,7 @@ class Config:
     heartbeat_timeout: DurationField = DurationField(1.0)
     """How long a follower waits without contact from a leader before it starts an election.
 
-    The actual timeout is randomized, and at most twice this value. The leader's heartbeat interval
+    The actual timeout is randomized; see docs/reference/guarantees.md. The leader's heartbeat interval
     is between a tenth and a fifth of this value. A leader steps down if no quorum responds for this long,
     so keep it above two network round trips. Below 0.3 seconds, a busy Python process can send heartbeats too
     late and cause needless elections.

@@ -139,6 +139,17 @@ def assigned_attributes(members: Iterable[object]) -> tuple[dict[str, set[type]]
     return assigned, is_dynamic
 
 
+def effective_members(kind: type) -> Iterator[tuple[str, object]]:
+    """Yield the members of a class and its bases by name, except those whose override does not call them."""
+    hidden: set[str] = set()
+    for base in kind.__mro__:
+        for name, member in vars(base).items():
+            if name not in hidden:
+                yield name, member
+                if name not in mentioned_names([member]):
+                    hidden.add(name)
+
+
 def mentioned_names(members: Iterable[object]) -> set[str]:
     """Return the attributes, global names and string literals in the code of ``members``."""
     codes = list(_reachable_code(members))

@@ -34,6 +34,8 @@ from ..runtime.process import check_sockets_not_patched, check_threads_not_patch
 from ..runtime.unix_sockets import listen_unix
 from ..status import RaftState
 from ..store import Sessions, Store
+from ..store.dispatch import differences
+from ..store.domain.fit import Severity
 from ..transport.base import Transport
 from .gateway.gateway import Gateway
 from .gateway.health import is_loopback
@@ -439,6 +441,8 @@ class Server:
 
     def _about(self) -> dict[str, Any]:
         port = self.clients.rpartition(":")[2]
+        advice = [each.text for each in differences(self.fsm) if each.severity is Severity.ADVICE]
+        warnings = [*filter(None, [self._exposure]), *advice]
         return {
             # On another machine, the path of a Unix socket would lead to another member or to none.
             "clients": None if self._socket_path else f"{self._advertised_host()}:{port}",
@@ -451,7 +455,7 @@ class Server:
             "joins": self._join_problem is not None,
             "problems": [*self._reloader.problems, *filter(None, [self._join_problem])],
             # Listed as a warning, because a problem would mark a working cluster as degraded.
-            **({"warnings": [self._exposure]} if self._exposure else {}),
+            **({"warnings": warnings} if warnings else {}),
         }
 
     def _review_trust(self, tls: Tls | None) -> None:

@@ -18,7 +18,7 @@ from ..errors import (
 )
 from ..fsm import FSM, Capabilities, ConfigurationStore, Digest
 from ..log import Log
-from ..runtime.introspection import annotated_names, assigned_attributes, mentioned_names
+from ..runtime.introspection import annotated_names, assigned_attributes, effective_members, mentioned_names
 from .calls import (
     MARK,
     MIGRATION_PENDING,
@@ -130,19 +130,24 @@ class _Bookkeeping(Bookkeeping):
                     Severity.HIDES_DATA,
                 )
             else:
+                # A rollback leaves an empty attribute behind if the newer release has never used it.
+                severity = (
+                    Severity.PROBLEM if name in initial or getattr(holder, name, None) else Severity.ADVICE
+                )
                 yield Difference(
                     name,
                     f"the snapshot does not match this version of {owner}: {text}. The stored value was restored "
                     f"unchanged. If this server runs an older version, upgrade it. Otherwise {ADD_VERSION} whose "
                     "migrate() converts it. If all servers already run this code, a @command can convert or delete it",
-                    Severity.MISFIT if is_replaced else Severity.PROBLEM,
+                    Severity.MISFIT if is_replaced else severity,
                 )
         # A replay rebuilds the data under the new name, but the members could not use each other's snapshots.
         agreed = manifest.attributes if manifest and not set(initial) <= set(manifest.attributes) else ()
         for name in agreed:
-            if name not in initial and not hasattr(holder, name):
+            if name not in initial and name not in self.drift and not hasattr(type(holder), name):
                 text = f"{owner} replaces the attribute {name!r} with another. To rename it, {ADD_VERSION}"
-                yield Difference(name, text, Severity.MISFIT)
+                # If the state has it, a command still assigns it, and may now create it on first use.
+                yield Difference(name, text, Severity.PROBLEM if hasattr(holder, name) else Severity.MISFIT)
 
 
 class Replicated(FSM):
@@ -408,8 +413,9 @@ def _migrate(old: Replicated, new: Replicated, is_trial: bool) -> list[Differenc
 
 def _discarded(old: Replicated, new: Replicated) -> Iterator[Difference]:
     """Yield the stored attributes that a migration has neither kept nor named."""
-    members = {name: member for base in type(new).__mro__[::-1] for name, member in vars(base).items()}
-    named, used = mentioned_names([members["migrate"]]), mentioned_names(members.values())
+    members = [*effective_members(type(new))]
+    named = mentioned_names(member for name, member in members if name == "migrate")
+    used = mentioned_names(member for _, member in members)
     for name in old._attach().current(old):
         if name not in named and not hasattr(new, name):
             # Leaving an attribute out of __init__ is a decision. One that a command creates is lost by oversight.

@@ -29,7 +29,7 @@ from typing import Any, Final
 import msgpack
 
 from ..errors import ConfigError
-from ..runtime.introspection import assigned_attributes
+from ..runtime.introspection import assigned_attributes, effective_members
 from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
 from .domain.schema import Schema
 from .domain.values import ColumnPacker, TypeTable, UnknownTypeError, UnsupportedTypeError, is_record_type
@@ -212,7 +212,7 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
     suspects = [name for name, value in state.items() if not _is_compatible(initial.get(name), type(value))]
     if not suspects:
         return {}
-    members = [(name, member) for base in kind.__mro__ for name, member in vars(base).items()]
+    members = [*effective_members(kind)]
     assigned, is_dynamic = assigned_attributes(member for name, member in members if name != "__init__")
     initialized, _ = assigned_attributes(member for name, member in members if name == "__init__")
     # A class that uses setattr() or __dict__ can create any attribute, so an unknown name in the snapshot is

@@ -21,7 +21,7 @@ ADD_VERSION = "keep the old class and add a class version"
 class Severity(IntEnum):
     """What follows from a difference. Each level includes those below it."""
 
-    ADVICE = 0  # The server logs it, and ``pyraft check`` warns of it.
+    ADVICE = 0  # The log, ``pyraft status`` and ``pyraft check`` warn of it.
     PROBLEM = 1  # The status reports it.
     MISFIT = 2  # It fails ``pyraft check``.
     HIDES_DATA = 3  # A ``Server`` does not load the state.
@@ -135,7 +135,7 @@ def manifest_differences(schema: Schema, manifest: Manifest) -> Iterator[Differe
         if term[0] == "parameter":
             effect = "Arguments are passed by position, so older calls change their meaning"
         yield Difference(
-            term[1],
+            f"lacks:{term[1]}",  # Accepting an edit of a command must not accept its removal.
             f"{owner} lacks {describe_term(term)}, which is part of class version {schema.version}. {effect}. "
             f"Deploy code that has it. To remove it, {ADD_VERSION}",
             Severity.MISFIT if is_active else Severity.PROBLEM,

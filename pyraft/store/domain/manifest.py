@@ -62,7 +62,7 @@ def describe_term(term: Term) -> str:
     """Return a noun phrase for ``term``. It is part of stored results."""
     kind, name, *rest = (str(part)[:100] for part in term[:20])
     return {
-        "command": "the command '{0}' with {2} arguments",
+        "command": "the command '{0}' (arguments: {2})",
         "parameter": "the parameter '{3}' at position {2} of '{0}'",
         "argument": "the default at position {2} of '{0}'",
         "record": "the type {0}({1})",

@@ -104,7 +104,9 @@ class Schema:
         """Set the version arguments of the class statement. ``previous`` is ``...`` if it was omitted."""
         name = self.cls.__name__
         if type(version) is not int or not 1 <= version < 1 << 31:
-            raise ConfigError(f"the version of {name} must be a positive integer, got {version!r:.80}")
+            raise ConfigError(
+                f"the version of {name} must be a positive integer, got {version!r:.80}. Add version="
+            )
         if previous is ... and version > 1:
             raise ConfigError(
                 f"{name} has version {version}, so it needs previous=<the class of version {version - 1}>, which "

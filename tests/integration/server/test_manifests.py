@@ -172,7 +172,7 @@ def test_member_that_is_down_delays_no_command_and_never_rejects_it_alone():
         old = Sessions(Old())
         old.restore(BytesIO(snapshot_of(sim)))
 
-    assert [each.name for each in differences(old)] == ["bump"]
+    assert [each.name for each in differences(old)] == ["lacks:bump"]
     with pytest.raises(UpdateNeededError):
         old.apply(Log(99, data=encode_call(New.bump), extensions=extensions.do()))
 
@@ -312,3 +312,28 @@ def test_compatible_call_works_before_the_migration(send):
     with deployed(Old, Second, Second) as sim:
         assert send(sim, Second.add, 1) == 1
         assert problems(sim) == [""] * 3
+
+
+def test_attribute_that_only_overridden_methods_use_counts_as_renamed():
+    class Renamed(Old):
+        def __init__(self):
+            self.total = 0
+
+        @command
+        def reset(self):
+            self.total = 0
+
+    old = Old()
+    old.add(1)
+
+    with pytest.raises(UpdateNeededError, match="hides stored data: 'count'"):
+        Sessions(Renamed()).restore(BytesIO(old.snapshot()))
+
+
+def test_rollback_from_an_unused_attribute_is_no_problem():
+    with deployed(with_attributes(orders=[5], notes={})) as sim:
+        sim.wait(sim.servers[0].raft.snapshot())
+        sim.upgrade(sim.servers[0], with_attributes(orders=[5]))
+
+        assert problems(sim) == [""] * 3
+        assert [each.name for each in differences(sim.servers[0].fsm)] == ["notes"]
