@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -1427,7 +1427,7 @@ class RaftInternals:
 
     @property
     def services(self) -> NodeServices:
-        """What a ``Forwarder`` needs from the server."""
+        """What a ``Forwarder`` needs from the server. No other code may use it."""
         return self._context
 
     @property
@@ -1504,6 +1504,40 @@ class RaftInternals:
     def change_membership(self, change: MembershipChange) -> IndexFuture[None]:
         """Start a membership change without a timeout. The future fails like that of ``Raft.add_voter``."""
         return self._raft._change_membership(change, None)
+
+    @property
+    def fsm_failure(self) -> BaseException | None:
+        """The error that has stopped the FSM thread, which ``Raft.failure`` reports only a little later."""
+        return self._context.fsm.failure
+
+    def set_problem(self, topic: str, text: str | None) -> None:
+        """Report ``text`` among the server's problems, or clear the problem of ``topic`` if it is None."""
+        self._context.problems.set_problem(topic, text)
+
+    def take_last_snapshot(self, catch_up_seconds: float) -> bool:
+        """Snapshot the committed state, and apply nothing afterward, although the cluster may keep committing.
+
+        Returns:
+            Whether this call abandoned a slow snapshot, in which case the shutdown reports a stuck thread.
+        """
+        raft, node, is_abandoned = self._raft, self._context, False
+        if raft.leader_id is not None:
+            with suppress(RaftError, TimeoutError):
+                raft.read_index(catch_up_seconds).result(2 * catch_up_seconds)
+        is_useful = node.fsm.has_changed and not node.fsm.replay.forbids_snapshot(node.fsm.applied_index)
+        if raft.state is RaftState.SHUTDOWN or not is_useful:
+            return False
+        node.fsm.stops_at_capture = True
+        try:
+            problem: object = raft.snapshot().exception(node.config.shutdown_grace)
+        except TimeoutError:
+            problem = f"it took longer than shutdown_grace={node.config.shutdown_grace:g}s"
+            # A command that hangs is still an error of the shutdown.
+            is_abandoned = node.fsm.calling in (None, "snapshot")
+            raft.shutdown(0)  # The application's code has had its grace period.
+        if problem is not None and raft.status().snapshot_index < node.fsm.applied_index:
+            node.log.warning("stopping without a snapshot, so the next start replays the log: %s", problem)
+        return is_abandoned
 
     def snapshot_for_backup(self) -> SnapshotFuture:
         """Take a snapshot that will be opened only once, so that an on-disk server can remove it afterward."""

@@ -406,15 +406,7 @@ def _apply_all(
     """
     from .store.formats.log_fit import misfit
 
-    runner = FsmRunner(
-        runtime,
-        server_id,
-        fsm,
-        log,
-        on_progress=lambda: None,
-        fail=lambda *_: None,
-        restored=restored,
-    )
+    runner = FsmRunner.for_replay(runtime, server_id, fsm, log, restored)
     is_comparable = True
     if directory is not None:
         record = RecordFile(directory)

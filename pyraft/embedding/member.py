@@ -259,7 +259,7 @@ def _serve(
     with Server(directory, **{"clients": f"unix:{path}", **arguments}) as server:
         with suppress(errors.RaftShutdownError):
             server.raft.wait_applied(server.raft.status().commit_index)
-        if (failed := RaftInternals(server.raft).services.fsm.failure) is not None:
+        if (failed := RaftInternals(server.raft).fsm_failure) is not None:
             raise failed
         if "clients" in arguments:
             server._serve_owner(path)

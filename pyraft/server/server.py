@@ -24,7 +24,7 @@ from ..client.http.asgi import AsgiTransport
 from ..config import Config
 from ..configuration import Configuration, Suffrage
 from ..core.rules.election import majority
-from ..errors import ConfigError, NotStartedError, RaftError, TransportError, WouldDeadlockError
+from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlockError
 from ..fsm import FSM, disk_state
 from ..raft import RaftInternals
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
@@ -304,8 +304,9 @@ class Server:
             self._task.join(_STOP_SECONDS)
         self._socket.close()
         reason = self._runtime.must_not_wait()
-        if self._snapshots_at_stop and self._app is not None and reason is None:
-            self._take_last_snapshot()
+        takes_snapshot = self._snapshots_at_stop and self._app is not None and reason is None
+        if takes_snapshot and RaftInternals(self.raft).take_last_snapshot(_CATCH_UP_SECONDS):
+            self._has_abandoned_snapshot = True  # A second stop() sees the same failed shutdown.
         stopped = self.raft.shutdown()
         if reason is not None and not stopped.done():
             raise WouldDeadlockError(
@@ -316,26 +317,6 @@ class Server:
             stopped.result()
         if self._joining is not None:
             self._joining.join(_STOP_SECONDS)
-
-    def _take_last_snapshot(self) -> None:
-        """Snapshot the committed state, and apply nothing afterward, although the cluster may keep committing."""
-        node = RaftInternals(self.raft).services
-        if self.raft.leader_id is not None:
-            with suppress(RaftError, TimeoutError):
-                self.raft.read_index(_CATCH_UP_SECONDS).result(2 * _CATCH_UP_SECONDS)
-        is_useful = node.fsm.has_changed and not node.fsm.replay.forbids_snapshot(node.fsm.applied_index)
-        if self.raft.state is RaftState.SHUTDOWN or not is_useful:
-            return
-        node.fsm.stops_at_capture = True
-        try:
-            problem: object = self.raft.snapshot().exception(node.config.shutdown_grace)
-        except TimeoutError:
-            problem = f"it took longer than shutdown_grace={node.config.shutdown_grace:g}s"
-            # A command that hangs is still an error of the shutdown.
-            self._has_abandoned_snapshot = node.fsm.calling in (None, "snapshot")
-            self.raft.shutdown(0)  # The application's code has had its grace period.
-        if problem is not None and self.raft.status().snapshot_index < node.fsm.applied_index:
-            node.log.warning("stopping without a snapshot, so the next start replays the log: %s", problem)
 
     def _transfer_leadership(self) -> None:
         """Try to transfer leadership if this server leads and the other voters can form a quorum without it."""

@@ -225,7 +225,22 @@ def violations(package: Path) -> list[str]:
                 f"{file}:{line} uses the private {name}; declare it in RaftInternals or store/internals.py"
                 for line, name in private_uses(path)
             ]
+        if module.startswith(("server.", "embedding.", "cli.")):
+            found += [
+                f"{file}:{line} uses services, which only the forwarder may receive; add a method to RaftInternals"
+                for line in services_uses(module, path)
+            ]
     return found
+
+
+def services_uses(module: str, path: Path) -> Iterator[int]:
+    """Yield the line of every use of ``.services``, except as an argument of the forwarder's base class."""
+    for parent in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        for node in ast.iter_child_nodes(parent):
+            if isinstance(node, ast.Attribute) and node.attr == "services":
+                callee = ast.unparse(parent.func) if isinstance(parent, ast.Call) else None
+                if (module, callee) != ("server.gateway.forwarding", "super().__init__"):
+                    yield node.lineno
 
 
 def is_private(name: str) -> bool:
@@ -361,6 +376,9 @@ def test_the_testing_package_needs_no_test_runner():
 TYPE_ONLY = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    "
 
 FORBIDDEN = {
+    "the FSM thread": ("server/server.py", "RaftInternals(raft).services.fsm", "only the forwarder"),
+    "the node in a variable": ("embedding/member.py", "node = internals.services", "only the forwarder"),
+    "a part of the node": ("server/gateway/forwarding.py", "internals.services.fsm", "only the forwarder"),
     "upward": ("core/rules/election.py", "from ..state.node_state import x", "state is above rules"),
     "upward, in a function": ("core/state/events.py", "def f():\n    from ..roles import base", "is above"),
     "upward, absolute": ("log.py", "import pyraft.core.node", "core is above log"),

@@ -232,7 +232,7 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
             start = restore_newest(state.snapshots, fsm, id, store)
         if start is not None and start.index < entries.snapshot.index:
             entries = NodeLog(store, snapshot_position(start), start.lineage)
-    runner = FsmRunner(runtime, id, fsm, entries, lambda: None, lambda *_: None, start, disk)
+    runner = FsmRunner.for_replay(runtime, id, fsm, entries, start, disk)
     record = RecordFile(str(store.directory))
     runner.replay = ReplayCheck(
         id, entries, runner.outcomes, record, is_on_disk=disk is not None, is_read_only=True

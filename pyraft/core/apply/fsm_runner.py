@@ -151,6 +151,18 @@ class FsmRunner:
         self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
 
+    @staticmethod
+    def for_replay(
+        runtime: Runtime,
+        server_id: str,
+        fsm: FSM,
+        log: NodeLog,
+        start: SnapshotMeta | None,
+        disk: DiskFsm | None = None,
+    ) -> FsmRunner:
+        """Return a runner without a thread or futures, whose caller applies entries with ``apply_up_to``."""
+        return FsmRunner(runtime, server_id, fsm, log, lambda: None, lambda *_: None, start, disk)
+
     @property
     def has_staged_restore(self) -> bool:
         """Whether the FSM may hold the state of a user restore that is neither accepted nor rolled back yet."""

@@ -152,7 +152,7 @@ def open_disk_state(
                 server_id,
             )
         start = replace(base, index=position.last_index, term=position.term)
-        runner = FsmRunner(runtime, server_id, fsm, state.log, lambda: None, lambda *_: None, start, disk)
+        runner = FsmRunner.for_replay(runtime, server_id, fsm, state.log, start, disk)
         runner.apply_up_to(base.index)
         position, replayed = StatePosition(base.index, base.term), runner.outcomes
     if position is not found or base.id:

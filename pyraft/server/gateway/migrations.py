@@ -56,7 +56,7 @@ class Migrations:
         self._runtime = runtime
         self._id = raft.status().id
         self._lock = runtime.lock()
-        self._report = partial(RaftInternals(raft).services.problems.set_problem, "migration")
+        self._report = partial(RaftInternals(raft).set_problem, "migration")
         self.running: RaftFuture[None] | None = None
         self._waiting: tuple[RaftFuture[None], float] | None = None  # For the trials, and until when.
         self._interruptions = 0

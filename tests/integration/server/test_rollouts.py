@@ -150,7 +150,7 @@ def test_strict_status_passes_under_load_and_names_a_member_that_is_not_ready(tm
         call(leader, Pausing.pause)
         assert_not_ready(" has not caught up")
         resume.set()
-        RaftInternals(follower.raft).services.problems.set_problem("test", "its disk is full")
+        RaftInternals(follower.raft).set_problem("test", "its disk is full")
         assert_not_ready(": its disk is full")
         follower.stop()
         assert_not_ready(" does not report its status")
