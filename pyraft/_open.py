@@ -16,7 +16,7 @@ from .core.apply.replay import RecordFile
 from .core.state.node_state import is_empty, load_hard_state
 from .errors import ConfigError
 from .fsm import FSM
-from .logstore._custom import GuardedLog, claim, lost_part_error
+from .logstore._custom import LOG_FOLDER, GuardedLog, claim, lost_part_error
 from .logstore._lmdb.directory import CustomDirectory, store_exists
 from .logstore.base import LogStore, StableStore, check_stores_available
 from .logstore.cache import LogCache
@@ -97,7 +97,9 @@ def open_components(
             directory = CustomDirectory(Path(path).absolute(), id)
             storage.callback(directory.release)
         if log_store is None:
-            log_store = LMDBStore(os.path.join(path, "log") if is_custom else os.fspath(path), server_id=id)
+            log_store = LMDBStore(
+                os.path.join(path, LOG_FOLDER) if is_custom else os.fspath(path), server_id=id
+            )
             storage.callback(log_store.close)
         if stable_store is None:
             stable_store = cast("LMDBStore", log_store)

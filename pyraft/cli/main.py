@@ -708,6 +708,17 @@ def _add_offline(commands: Any) -> None:
     recover.add_argument(
         "--no-copy", dest="copy", action="store_false", help="do not save a copy of the directory first"
     )
+    for command in (log, check, recover):
+        for kind in ("log", "stable", "snapshot"):
+            command.add_argument(
+                f"--{kind}-store",
+                type=_factory,
+                metavar="MODULE:FACTORY",
+                help=f"class or function that opens the server's custom {kind} store; it is called with the "
+                f"path DIR/{kind}_store",
+            )
+    # This abbreviation predates --log-store.
+    log._option_string_actions["--l"] = log._option_string_actions["--last"]
 
 
 def _without_defaults(
@@ -727,6 +738,12 @@ def _path(text: str, hint: str = "") -> str:
     """
     if not text.strip():
         raise argparse.ArgumentTypeError(f"the path is empty; check for an unset variable{hint}")
+    return text
+
+
+def _factory(text: str) -> str:
+    if not all(text.partition(":")):
+        raise argparse.ArgumentTypeError(f"must be MODULE:FACTORY, such as stores:open_log, got {text!r}")
     return text
 
 

@@ -6,7 +6,7 @@ import logging
 import os
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,22 +17,23 @@ from ..core.snapshot.disk_startup import open_disk_state
 from ..core.snapshot.startup import listing_errors, snapshot_position
 from ..core.state.checkpoint import NewerRecordError, load_checkpoint
 from ..core.state.node_state import load_hard_state
-from ..errors import ConfigError, CorruptStoreError, RaftError
+from ..errors import REJOIN, ConfigError, CorruptStoreError, RaftError
 from ..log import Log
+from ..logstore._custom import had_entries
 from ..logstore.base import StableStore
-from ..logstore.offline import StoppedStore
 from ..recovery import STATE_FOLDER, DiscardingFSM
 from ..runtime import ThreadRuntime
 from ..runtime.fs import disk_errors, is_io_error
-from ..snapshots import FileSnapshotStore, InmemSnapshotStore
+from ..snapshots import InmemSnapshotStore
 from ..snapshots.base import SnapshotMeta, SnapshotStore
 from ..snapshots.file_store import FOLDER
+from .data.stores import ReadOnlyStore, default_snapshots, open_for_reading
+from .data.views import SnapshotView
 from .entries import appended_time, as_json, describe_entry
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import print_out, print_streaming, printable
 
 _READ_BYTES = 1 << 20
-RETAIN_ALL = 1 << 30
 
 
 @dataclass
@@ -46,7 +47,7 @@ class StoppedServer:
         checkpoint: The checkpoint of an on-disk state machine, if there is one.
     """
 
-    store: StoppedStore
+    store: ReadOnlyStore
     snapshots: SnapshotStore
     hard_state: HardState
     newest: SnapshotMeta | None
@@ -66,35 +67,30 @@ def exit_error(error: RaftError, suffix: str = "") -> ExitError:
     return ExitError(code, printable(f"{error}{suffix}"))
 
 
-def open_stopped(directory: str) -> StoppedStore:
-    """Open the log store in ``directory`` for reading.
-
-    Raises:
-        ExitError: The store is corrupt or in use, or the directory is not a data directory.
-    """
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Convert a ``RaftError`` in the block to the command's exit."""
     try:
-        return StoppedStore(directory)
+        yield
     except RaftError as error:
         raise exit_error(error) from error
 
 
-def read_state(store: StoppedStore) -> StoppedServer:
-    """Read a stopped server's state from ``store`` and the snapshots in the same directory.
+def read_state(store: ReadOnlyStore, snapshots: SnapshotStore | None = None) -> StoppedServer:
+    """Read a stopped server's state from ``store`` and ``snapshots``, which default to those in its directory.
 
     Raises:
         StorageError: The state cannot be read.
+        ConfigError: A custom snapshot store lacks the snapshot that the log continues from.
     """
-    assert store.directory is not None
-    has_snapshots = os.path.lexists(os.path.join(store.directory, FOLDER))
-    snapshots = (
-        FileSnapshotStore(store.directory, RETAIN_ALL, read_only=True)
-        if has_snapshots
-        else InmemSnapshotStore()
-    )
+    if snapshots is None:
+        snapshots = default_snapshots(str(store.directory))
     newest = next(iter(snapshots.list()), None)
     last = store.last_index()
     checkpoint = load_checkpoint(store)
     base = max(filter(None, (checkpoint, newest)), key=snapshot_position, default=None)
+    if base is None and not snapshots.unreadable():
+        _check_needs_no_snapshot(store, snapshots)
     ends = [snapshot_position(base)] if base is not None else []
     if last:
         ends.append(LogPosition(store.get_log(last).term, last))
@@ -105,6 +101,25 @@ def read_state(store: StoppedStore) -> StoppedServer:
         configuration = decode_configuration(store.get_log(later[-1]).data)
     end = max(ends, default=START_OF_LOG)
     return StoppedServer(store, snapshots, load_hard_state(store), newest, end, configuration, checkpoint)
+
+
+def _check_needs_no_snapshot(store: ReadOnlyStore, snapshots: SnapshotStore) -> None:
+    """Name ``--snapshot-store`` if it may explain why a compacted log has no snapshot."""
+    if store.first_index() <= 1 and (
+        store.last_index() or not (store.get_commit_index() or had_entries(store))
+    ):
+        return
+    if isinstance(snapshots, SnapshotView):
+        raise ConfigError(
+            "the log is compacted, but the store of --snapshot-store is empty. Check that the factory opens "
+            "the store that the server used. If that store is lost, see docs/operations/replace-a-disk.md."
+        )
+    if isinstance(snapshots, InmemSnapshotStore):
+        raise CorruptStoreError(
+            f"the log is compacted, but {store.directory} has no {FOLDER} folder. If the server has a custom "
+            f"snapshot store, keep its data and add --snapshot-store MODULE:FACTORY. Otherwise, the snapshots "
+            f"are lost. {REJOIN}."
+        )
 
 
 def check_disk_state(state: StoppedServer, *, verify: bool) -> int | None:
@@ -198,23 +213,21 @@ def without_logging() -> Iterator[None]:
 
 def log(options: Namespace) -> int:
     """Print the log entries, oldest first."""
-    with closing(open_stopped(options.directory)) as store:
+    with exit_on_error(), ExitStack() as opened:
+        store = open_for_reading(options, opened)
         if not options.json:
             print_out(f"{'ENTRY':>10}  {'TERM':>6}  {'APPENDED':20}  WHAT")
-        try:
-            for entry in read_entries(store, options.first, options.last):
-                if options.json:
-                    print_streaming(as_json(entry))
-                else:
-                    print_streaming(
-                        f"{entry.index:>10}  {entry.term:>6}  {appended_time(entry) or '-':20}  {describe_entry(entry)}"
-                    )
-        except RaftError as error:
-            raise exit_error(error) from error
+        for entry in read_entries(store, options.first, options.last):
+            if options.json:
+                print_streaming(as_json(entry))
+            else:
+                print_streaming(
+                    f"{entry.index:>10}  {entry.term:>6}  {appended_time(entry) or '-':20}  {describe_entry(entry)}"
+                )
     return SUCCESS
 
 
-def read_entries(store: StoppedStore, first: int, last: int | None) -> Iterator[Log]:
+def read_entries(store: ReadOnlyStore, first: int, last: int | None) -> Iterator[Log]:
     """Yield the stored entries from ``first`` to ``last``, or to the end of the log."""
     end = store.last_index() if last is None else min(last, store.last_index())
     index = max(first, store.first_index())

@@ -5,17 +5,16 @@ from __future__ import annotations
 import os
 import shutil
 from argparse import Namespace
-from contextlib import closing, suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 from ..config import Config
 from ..configuration import Configuration
 from ..configuration import Server as Member
-from ..errors import ConfigError, RaftError, StorageError
+from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError
 from ..log import LogType
-from ..logstore import LMDBStore
-from ..recovery import read_config_json, recover_cluster, recover_members
+from ..recovery import open_log, read_config_json, recover_cluster, recover_members
 from ..runtime.fs import disk_errors, sync_directory, sync_file
 from ..snapshots import FileSnapshotStore
 from ..store import Sessions, Store, commands, extensions
@@ -23,19 +22,34 @@ from ..store.formats import session_snapshot, store_snapshot
 from ..store.formats.log_fit import recorded_kind
 from ..store.versions import NewerFormatError
 from ..transport import InmemNetwork, InmemTransport
+from .data.stores import given_flags, lock_for_reading, open_for_reading, open_for_writing, open_snapshots
+from .data.views import store_errors
 from .entries import format_members
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
-from .offline import StoppedServer, check_disk_state, exit_error, open_stopped, read_entries, read_state
+from .offline import (
+    StoppedServer,
+    check_disk_state,
+    exit_error,
+    exit_on_error,
+    read_entries,
+    read_state,
+    without_logging,
+)
 from .output import confirm, format_size, print_out, printable
 
 
 def recover(options: Namespace) -> int:
     """Inspect the directory, get confirmation, copy it, replace the configuration, and print the next steps."""
     directory = os.path.abspath(options.directory)
-    with closing(open_stopped(directory)) as store:
+    with exit_on_error(), ExitStack() as opened:
+        store = open_for_reading(options, opened)
+        snapshots = open_snapshots(options, opened)
         try:
-            state = read_state(store)
-            uses_store = _uses_store(state)
+            state = read_state(store, snapshots)
+            with store_errors("read the stores"):
+                uses_store = _uses_store(state)
+            if given_flags(options):
+                _check_custom_stores(options, state)
             check_disk_state(state, verify=False)
         except RaftError as error:
             reassurance = "" if "Nothing was changed" in str(error) else " Nothing was changed"
@@ -47,6 +61,11 @@ def recover(options: Namespace) -> int:
             )
         members = _new_members(options.file, id, state.configuration)
         _confirm_preconditions(options, id, state)
+    if options.copy and (flags := given_flags(options)):
+        print_out(
+            f"The safety copy does not include data that {' or '.join(flags)} keeps outside "
+            f"{printable(directory)}. Copy that data yourself before you continue."
+        )
     confirm(
         options,
         f"Step 2. The new members will be: {printable(format_members(members))}. Every entry in this log will "
@@ -55,14 +74,31 @@ def recover(options: Namespace) -> int:
     )
     if options.copy:
         # Lock the directory again: the server may have been started during the prompt.
-        with closing(open_stopped(directory)):
+        with exit_on_error(), ExitStack() as opened:
+            lock_for_reading(options, opened)
             _save_copy(directory)
     try:
-        _rewrite_configuration(directory, id, members, uses_store)
+        _rewrite_configuration(options, id, members, uses_store)
     finally:
         _restore_ownership(directory, directory)
     _print_next_steps(id, members, state, uses_store)
     return SUCCESS
+
+
+def _check_custom_stores(options: Namespace, state: StoppedServer) -> None:
+    """Raise a ``RaftError`` unless the server could start from the stores with the log that it has."""
+    store = state.store
+    for finding in store.findings():
+        raise CorruptStoreError(f"{finding}.")
+    last = store.last_index()
+    with without_logging():
+        open_log(store.server_id or "", store, store, state.snapshots)
+    # A snapshot does not record its server, so another server's snapshot could replace the only log.
+    if options.snapshot_store and store.last_index() != last:
+        raise ConfigError(
+            "the newest snapshot of --snapshot-store would replace the log, so the store may belong to another "
+            "server. If it is the right store, start and stop the server once, and then recover again."
+        )
 
 
 def _uses_store(stopped: StoppedServer) -> bool:
@@ -197,23 +233,24 @@ def _restore_ownership(path: str, directory: str) -> None:
                 os.chown(entry, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-def _rewrite_configuration(directory: str, id: str, members: Configuration, uses_store: bool) -> None:
+def _rewrite_configuration(options: Namespace, id: str, members: Configuration, uses_store: bool) -> None:
     this_server = members.find(id)
     transport = InmemTransport(
         InmemNetwork(), this_server.address if this_server is not None else "127.0.0.1:7000"
     )
-    try:
-        with closing(LMDBStore(directory, server_id=id)) as store:
-            snapshots = FileSnapshotStore(directory)
+    with exit_on_error(), store_errors("update the stores"), ExitStack() as opened:
+        log, stable = open_for_writing(options, id, opened)
+        snapshots = open_snapshots(options, opened)
+        # Replace the log with a snapshot only if the server will find that snapshot, and the copy has the log.
+        if isinstance(snapshots, FileSnapshotStore) and not given_flags(options):
+            snapshots = FileSnapshotStore(options.directory)
             if uses_store:
                 # The log of a subclass may be refused, which changes nothing.
                 with suppress(ConfigError):
                     fsm = Sessions(Store())
-                    recover_cluster(Config(local_id=id), fsm, store, store, snapshots, transport, members)
+                    recover_cluster(Config(local_id=id), fsm, log, stable, snapshots, transport, members)
                     return
-            recover_members(id, store, store, snapshots, members)
-    except RaftError as error:
-        raise exit_error(error) from error
+        recover_members(id, log, stable, snapshots, members)
 
 
 def _print_next_steps(id: str, members: Configuration, state: StoppedServer, uses_store: bool) -> None:

@@ -10,11 +10,9 @@ import sys
 import sysconfig
 import threading
 import time
-import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
-from importlib import import_module, machinery
-from operator import attrgetter
+from importlib import machinery
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -22,10 +20,11 @@ from typing import Any
 from .. import errors
 from .._advice import SECOND_WORKER_HINT
 from ..cli.data.code_check import check_code
+from ..cli.data.factories import create_part, import_factory, loading
 from ..cli.offline import read_state
 from ..cli.serve import configure_process, exit_code, stored_server_id
 from ..config import Config
-from ..errors import ConfigError, RaftError, StorageError, TransportError
+from ..errors import ConfigError, RaftError
 from ..fsm import FSM, disk_state
 from ..logstore.offline import StoppedStore
 from ..raft import RaftInternals
@@ -100,12 +99,7 @@ def _with_parts(
     with ExitStack() as opened:
         for name, factory in factories.items():
             location = arguments.pop("address") if name == "transport" else os.path.join(directory, name)
-            with _loading(name, settings[name], StorageError, TransportError):
-                part = arguments[name] = factory(location)
-            if part is None:  # The server would silently use its default.
-                raise ConfigError(f"{name}={settings[name]!r} returned None: return what it creates")
-            if hasattr(part, "close"):
-                opened.callback(part.close)
+            arguments[name] = create_part(name, settings[name], factory, location, opened)
         yield arguments
 
 
@@ -196,36 +190,12 @@ def _import(argument: str, name: str) -> Any:
     )
     sys.path_hooks.insert(0, hook)
     sys.path_importer_cache.clear()
-    module, _, attribute = name.partition(":")
-    with _loading(argument, name):
-        return attrgetter(attribute)(import_module(module))
-
-
-@contextmanager
-def _loading(argument: str, name: str, *unchanged: type[Exception]) -> Iterator[None]:
-    """Report an error in the application's code as a ConfigError, unless its class is one of ``unchanged``."""
-    try:
-        yield
-    except unchanged:
-        raise
-    except (Exception, SystemExit) as error:
-        frames = [
-            frame for frame in traceback.extract_tb(error.__traceback__)[1:] if frame.name == "<module>"
-        ]
-        place = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
-        hint = ""
-        if isinstance(error, errors.NotAppliedError | errors.ReadTimeoutError):
-            hint = (
-                ". The module uses the client when it is imported; move the state machine to its own module"
-            )
-        raise ConfigError(
-            f"cannot load {argument}={name!r}: {type(error).__name__}: {error}{place}{hint}"
-        ) from error
+    return import_factory(argument, name)
 
 
 def _create_fsm(name: str) -> FSM:
     factory = _import("fsm", name)
-    with _loading("fsm", name):
+    with loading("fsm", name):
         fsm = factory()
     if not isinstance(fsm, FSM):
         raise ConfigError(f"fsm={name!r} must be a subclass of pyraft.FSM, but returned {type(fsm).__name__}")

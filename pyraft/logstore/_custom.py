@@ -16,6 +16,8 @@ from ..log import Log
 from .base import LogStore, StableStore
 from .cache import LogCache
 
+LOG_FOLDER = "log"
+"""The subdirectory for the default log store, if only the stable store is custom."""
 _OWNER_KEY = b"pyraft.owner"
 """A random ID of the stable store, a space, and the ID of its server."""
 _LOG_KEY = b"pyraft.log"
@@ -58,9 +60,25 @@ def claim(stable_store: StableStore, server_id: str, expected: object) -> str:
     return store_id
 
 
+def recorded_owner(stable_store: StableStore) -> tuple[str, str]:
+    """Return the store's own ID and that of its server. Both are empty if no server has claimed the store."""
+    store_id, _, owner = (stable_store.get(_OWNER_KEY) or b"").decode().partition(" ")
+    return store_id, owner
+
+
+def expects_entries(stable_store: StableStore) -> bool:
+    """Return whether an empty log would mean that entries were lost."""
+    return stable_store.get(_LOG_KEY) == _HAS_ENTRIES
+
+
+def had_entries(stable_store: StableStore) -> bool:
+    """Return whether the log has ever had entries."""
+    return stable_store.get(_LOG_KEY) is not None
+
+
 def allow_empty_log(stable_store: StableStore) -> None:
     """Record that the entire log is about to be deleted on purpose."""
-    if stable_store.get(_LOG_KEY) == _HAS_ENTRIES:
+    if expects_entries(stable_store):
         stable_store.set(_LOG_KEY, _MAY_BE_EMPTY)
 
 
@@ -75,7 +93,7 @@ class GuardedLog(LogCache):
         """Wrap ``store``, or raise CorruptStoreError if its entries were lost."""
         super().__init__(1, store)  # The server has a cache of its own.
         self._stable = stable_store
-        self._has_entries = stable_store.get(_LOG_KEY) == _HAS_ENTRIES
+        self._has_entries = expects_entries(stable_store)
         if store.last_index():
             self._record(True)
         elif self._has_entries:

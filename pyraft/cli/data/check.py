@@ -7,33 +7,32 @@ import shlex
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from contextlib import closing, redirect_stdout
+from contextlib import ExitStack, redirect_stdout
 from functools import partial
 from typing import Literal, NamedTuple
 
 from ...errors import REJOIN, RaftError, StorageError
 from ...fsm import FSM
-from ...logstore.offline import StoppedStore
 from ...recovery import open_log
 from ...snapshots import FileSnapshotStore
-from ...snapshots.base import SnapshotMeta
-from ...snapshots.file_store import FOLDER
+from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...store.domain.fit import Difference, Severity
 from ..backup import _describe, _verify_file, check_file
 from ..entries import format_members
 from ..exit_codes import CORRUPT, SUCCESS, USAGE, ExitError
 from ..offline import (
-    RETAIN_ALL,
     StoppedServer,
     check_disk_state,
     exit_error,
-    open_stopped,
+    exit_on_error,
     read_state,
     without_logging,
 )
 from ..output import print_json, print_out, printable
 from ..serve import create_fsm
 from .code_check import CodeReport, check_code, check_code_on_backup, diverted_warnings
+from .stores import given_flags, open_for_reading, open_snapshots
+from .views import SnapshotView
 
 
 class _Verdict(NamedTuple):
@@ -51,17 +50,19 @@ def check(options: Namespace) -> int:
     with redirect_stdout(sys.stderr):  # Whatever the application prints must not mix with the report.
         fsm = None if options.fsm is None else create_fsm(options.fsm)
     if os.path.isfile(options.directory):
+        if flags := given_flags(options):
+            raise ExitError(
+                USAGE, f"{flags[0]} applies to a data directory, but {options.directory} is a file"
+            )
         return check_file(options) if fsm is None else _check_backup(options, fsm)
-    try:
-        opened = open_stopped(options.directory)
-    except ExitError as failure:
-        if failure.code != CORRUPT:
-            raise
-        return _report_corruption(options, [str(failure)])
-    with closing(opened) as store:
-        findings = [*_caught(store.findings), *_snapshot_findings(store)]
+    with exit_on_error(), ExitStack() as opened:
         try:
-            state = read_state(store)
+            store, snapshots = open_for_reading(options, opened), open_snapshots(options, opened)
+        except RaftError as error:
+            return _report_corruption(options, [_finding(error)])
+        findings = [*_caught(store.findings), *_snapshot_findings(snapshots)]
+        try:
+            state = read_state(store, snapshots)
             findings += [
                 finding
                 for finding in _startup_errors(state)
@@ -144,9 +145,8 @@ def _finding(error: RaftError) -> str:
     return str(error)
 
 
-def _snapshot_findings(store: StoppedStore) -> Iterator[str]:
-    if os.path.lexists(os.path.join(str(store.directory), FOLDER)):
-        snapshots = FileSnapshotStore(str(store.directory), RETAIN_ALL, read_only=True)
+def _snapshot_findings(snapshots: SnapshotStore) -> Iterator[str]:
+    if isinstance(snapshots, FileSnapshotStore | SnapshotView):
         yield from _caught(lambda: map(_finding, snapshots.findings()))
 
 

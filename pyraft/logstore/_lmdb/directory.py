@@ -241,6 +241,8 @@ class StoppedDirectory:
         created_at: The time at which the store was created.
     """
 
+    _second_lock = JOURNAL
+
     def __init__(self, path: Path) -> None:
         """Lock the directory and check its contents, without changing anything.
 
@@ -255,7 +257,7 @@ class StoppedDirectory:
         self._locks: list[_FileLock] = []
         with disk_errors(f"cannot read the directory {path}"):
             try:
-                for name in (LOCK, JOURNAL):
+                for name in (LOCK, self._second_lock):
                     with suppress(FileNotFoundError):
                         lock = _FileLock(path / name, is_reader=True)
                         self._locks.append(lock)
@@ -293,6 +295,23 @@ class StoppedDirectory:
             lock.release()
 
 
+class StoppedCustomDirectory(StoppedDirectory):
+    """A ``CustomDirectory`` that is locked for reading."""
+
+    _second_lock = IDENTITY
+
+    def _inspect(self) -> None:
+        identity = _read_identity(self.path) or {}
+        self.server_id = str(identity.get("server_id"))
+        self.store_id = identity.get("store_id")
+
+
+def has_custom_stores(path: Path) -> bool:
+    """Return whether ``path`` records that its server has a custom log store or stable store."""
+    with disk_errors(f"cannot read the directory {path}"):
+        return path.is_dir() and (_read_identity(path) or {}).get("format") == _CUSTOM
+
+
 def store_exists(path: str | os.PathLike[str]) -> bool:
     """Return whether any version of pyraft has created a store in ``path``."""
     return os.path.lexists(os.path.join(path, IDENTITY))
@@ -316,8 +335,7 @@ def _check_format(path: Path, identity: dict[str, object]) -> None:
     if identity.get("format") == _CUSTOM:
         raise ConfigError(
             f"{path} belongs to a server that keeps its log or votes in custom stores. Start it with the same "
-            "log_store= and stable_store= as before. The pyraft command cannot open such stores; to recover from "
-            "a loss of quorum, pass them to pyraft.recover_cluster"
+            "log_store= and stable_store= as before"
         )
     if identity.get("format") not in (_WITHOUT_JOURNAL, FORMAT):
         raise StorageError(

@@ -153,7 +153,7 @@ def test_recovery_needs_the_stores(tmp_path, capsys):
     write(tmp_path, log_store=store)
     before = directory_state(tmp_path)
     for command in ("check", "recover"):
-        assert "recover_cluster" in pyraft(capsys, command, tmp_path, code=2).err
+        assert "--log-store" in pyraft(capsys, command, tmp_path, code=2).err
     assert directory_state(tmp_path) == before
     parts = store, store, FileSnapshotStore(tmp_path), InmemTransport(InmemNetwork(), "a")
     recover_cluster(config(local_id="n1"), Recorder(), *parts, Configuration.of_voters({"n1": "a"}))
