@@ -51,6 +51,10 @@ class FSM(ABC):
     and must not change the state. It returns a hash of the state as bytes, or a function without arguments
     that computes those bytes later, on another thread, from a copy of the state. Equal states must have equal
     digests on every server, whether or not they were restored from a snapshot.
+
+    A returned function must hash the state as of the ``digest`` call, and the digest must change when the state
+    does. The instance is created on another thread than the one that uses it, and must share no mutable state
+    with other instances.
     """
 
     # ``digest`` is not declared here, because it would hide a mixin's method or become the default of a
@@ -69,6 +73,10 @@ class FSM(ABC):
         is specific to this server (see ``is_fatal``) stops the server with FSMFailedError, because its state
         would otherwise diverge silently.
 
+        Do not modify ``log``, which other threads share. Later commands must not change the result, so return
+        a copy of any mutable part of the state. No command may cause a fatal error, or raise anything but an
+        ``Exception``, because it would stop every server.
+
         Args:
             log: The committed entry. ``log.data`` is the command.
         """
@@ -79,6 +87,10 @@ class FSM(ABC):
 
         This method runs on the FSM thread and should return quickly, because no commands are applied in the
         meantime.
+
+        Capture everything that ``apply`` uses, and change neither the state nor later results. ``check_fsm``
+        and the simulator compare snapshots, so equal states must produce equal bytes in every process. An
+        ``OnDiskFSM`` that defines ``digest`` is compared by its digest instead.
 
         Returns:
             The serialized state, or an ``FSMSnapshot`` that is written later on another thread while commands
@@ -91,6 +103,10 @@ class FSM(ABC):
 
         This method runs on the FSM thread, never concurrently with ``apply``. Read ``source`` sequentially,
         because it may not support ``seek``.
+
+        Discard all previous state, including caches. The state machine must then behave like the one that
+        took the snapshot. ``source.read(size)`` may return fewer bytes than requested, so call ``read()``
+        without a size, or in a loop. Raise an exception rather than succeed with partial data.
         """
 
     def is_fatal(self, error: Exception) -> bool:
@@ -113,6 +129,9 @@ class BatchingFSM(FSM):
 
         A result that is an exception instance is delivered as that command's error. If this method raises or
         returns the wrong number of results, the server stops with FSMFailedError.
+
+        The rules of ``FSM.apply`` hold for each entry. Batches differ between servers, so the results and the
+        state must not depend on how the entries are divided.
         """
 
     def apply(self, log: Log) -> Any:
@@ -151,6 +170,13 @@ class OnDiskFSM(FSM):
 
         This method is called before any other, and may be called again after ``close``. The directory exists
         and belongs to the state machine. A new state has no metadata.
+
+        Load everything that ``apply`` uses, because the committed commands are not applied again.
+
+        At startup, this method runs on the thread that starts the server, such as the caller of
+        ``Raft.open``. That thread may also restore, apply and commit before the FSM thread takes over. To
+        discard a staged restore later, the FSM thread calls ``close`` and ``open``. Whatever this method
+        opens must therefore work on other threads; for ``sqlite3``, pass ``check_same_thread=False``.
         """
 
     @abstractmethod
@@ -160,6 +186,10 @@ class OnDiskFSM(FSM):
         This method runs on the FSM thread after each batch of entries, before their results are delivered. It
         does not have to fsync, but a crash or power failure must leave the state at some commit that is no
         older than the last ``sync``.
+
+        Batches differ between servers, so the results and the state must not depend on when this method is
+        called. The keys and values of the metadata are arbitrary bytes, a value may be empty, and a key to
+        delete may not exist.
 
         Args:
             metadata: The keys to change. A value of None deletes the key, and other keys keep their values.
@@ -175,7 +205,12 @@ class OnDiskFSM(FSM):
 
     @abstractmethod
     def close(self) -> None:
-        """Discard everything that is not committed, including a staged restore, and close the files."""
+        """Discard everything that is not committed, including a staged restore, and close the files.
+
+        At shutdown, this method runs on the ``pyraft-<id>-close`` thread, after the FSM thread has exited. It
+        also runs on the FSM thread to discard a staged restore, and on the thread that starts the server if
+        the start or a restore during it fails.
+        """
 
 
 class DiskState(Protocol):
@@ -411,10 +446,17 @@ class FSMSnapshot(ABC):
 
         This method is called once, on the ``pyraft-<id>-snap`` thread. Write at least one byte even if the
         state is empty: an empty snapshot is rejected because it usually indicates a missing write.
+
+        Write the state as of the ``snapshot`` call, without the effects of later commands, and do not change
+        the live state. The sink is not a file: pass bytes to its ``write``, and optionally call ``close``. To
+        give up, raise an exception instead of only canceling the sink.
         """
 
     def release(self) -> None:  # noqa: B027  (optional to override)
-        """Free the captured state. This method is always called once, whether or not ``persist`` was called."""
+        """Free the captured state. This method is always called once, whether or not ``persist`` was called.
+
+        It must not change the live state.
+        """
 
 
 class SnapshotStream(NamedTuple):

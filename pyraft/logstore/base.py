@@ -40,14 +40,21 @@ class LogStore(ABC):
 
     @abstractmethod
     def last_index(self) -> int:
-        """Return the index of the newest entry, or 0 if the log is empty."""
+        """Return the index of the newest entry, or 0 if the log is empty.
+
+        Indexes are ordered as numbers, so a store with sorted keys must not encode them as text or in
+        little-endian order.
+        """
 
     @abstractmethod
     def get_log(self, index: int) -> Log:
         """Return the entry at ``index``.
 
+        Every field must equal the stored one. ``data`` and ``extensions`` must be ``bytes``, and ``type`` a
+        ``LogType``. Later writes must not change the returned entry.
+
         Raises:
-            LogNotFoundError: There is no such entry.
+            LogNotFoundError: There is no such entry. Pass ``index`` to the exception.
             CorruptStoreError: The stored entry is corrupt.
         """
 
@@ -58,13 +65,21 @@ class LogStore(ABC):
         A crash during the call may leave a prefix of ``logs``, but never part of an entry, or an entry without
         those before it.
 
+        All other entries stay unchanged. A batch may have thousands of entries and several megabytes. Do not
+        keep the list, because the caller reuses it. If an element is not a ``Log``, raise an exception; a
+        durable store must then store none of the batch. Accept a gap before the batch unless ``is_monotonic``
+        returns True.
+
         Raises:
             StorageError: The disk is full or failing. The server must stop rather than retry.
         """
 
     @abstractmethod
     def delete_range(self, first: int, last: int) -> None:
-        """Atomically delete the entries from ``first`` to ``last``, inclusive. Ignore missing indexes."""
+        """Atomically delete the entries from ``first`` to ``last``, inclusive. Ignore missing indexes.
+
+        If ``first`` is greater than ``last``, delete nothing. Never delete the values of a ``StableStore``.
+        """
 
     def store_log(self, log: Log) -> None:
         """Store a single entry."""
@@ -76,9 +91,11 @@ class LogStore(ABC):
         The result stops before the entry that would take the total size of the data and extensions over
         ``max_bytes``, but always contains the first entry.
 
+        Return a new list, which the caller may modify. The rules of ``get_log`` apply to each entry.
+
         Raises:
-            LogNotFoundError: The entry at ``first`` does not exist, or a later one was deleted during the
-                read.
+            LogNotFoundError: The entry at ``first`` does not exist, a later one that belongs in the result is
+                missing, or ``first`` is greater than ``last``.
         """
         logs: list[Log] = []
         size = 0
@@ -99,6 +116,9 @@ class LogStore(ABC):
         The default implementation keeps the entries that are already stored, deletes from the first one that
         differs, and then appends. A crash between the steps is safe. An override can save one disk sync by
         using a single transaction.
+
+        The rules of ``store_logs`` apply to the batch. If a durable store rejects the batch, it must also
+        keep the old entries.
 
         Raises:
             ConfigError: The indexes do not ascend. Nothing was changed.
@@ -135,6 +155,8 @@ class LogStore(ABC):
         """Return the last stored commit index, or 0.
 
         The result may lag behind the true commit index but never exceeds it.
+
+        It also never exceeds the index that was staged before the last successful write of entries.
         """
         return 0
 
@@ -143,6 +165,8 @@ class LogStore(ABC):
 
         Only ``check_log_store`` uses the result, to decide whether a gap must be rejected or preserved. A
         server never leaves a gap: it empties the log before it continues after a snapshot.
+
+        A store that returns True raises an exception for a write that would leave a gap, and changes nothing.
         """
         return False
 
@@ -151,6 +175,8 @@ class LogStore(ABC):
         """Return the indexes of the configuration entries in the log, in ascending order.
 
         The default implementation reads every entry. Override it to shorten the startup with a long log.
+
+        The result must reflect every write and deletion, also after the store is reopened.
         """
         indexes = []
         for index in range(self.first_index() or 1, self.last_index() + 1):
@@ -184,11 +210,18 @@ class StableStore(ABC):
 
     @abstractmethod
     def set(self, key: bytes, value: bytes) -> None:
-        """Store ``value`` under ``key``. The value is durable when the call returns."""
+        """Store ``value`` under ``key``. The value is durable when the call returns.
+
+        Keys and values are arbitrary bytes, and keys are case-sensitive. If the store also holds the log, no
+        key may collide with an entry or with the store's own records.
+        """
 
     @abstractmethod
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of ``key``, or None if it is not set."""
+        """Return the value of ``key``, or None if it is not set.
+
+        The value must be ``bytes``. An empty value is returned as ``b""``, not as None.
+        """
 
     def set_uint64(self, key: bytes, value: int) -> None:
         """Store an unsigned 64-bit integer under ``key``, as eight big-endian bytes."""

@@ -64,11 +64,17 @@ class SnapshotSink(ABC):
     @property
     @abstractmethod
     def id(self) -> str:
-        """The ID that the snapshot will have in the store."""
+        """The ID that the snapshot will have in the store.
+
+        It must be unique, even among open sinks with the same index and term.
+        """
 
     @abstractmethod
     def write(self, data: bytes) -> int:
         """Append ``data`` to the snapshot, and return its length.
+
+        Accept all of ``data``, whatever its size. After ``close`` or ``cancel``, raise an exception and
+        change nothing.
 
         Raises:
             StoreFullError, StorageError: The write failed, and the snapshot cannot be completed.
@@ -79,6 +85,8 @@ class SnapshotSink(ABC):
 
         The server closes some snapshots on its main thread, which must not wait for gigabytes to reach the
         disk.
+
+        The method may be called before any write, and further writes may follow it.
 
         Raises:
             StoreFullError, StorageError: As for ``write``.
@@ -95,6 +103,8 @@ class SnapshotSink(ABC):
     @abstractmethod
     def close(self) -> None:
         """Make the snapshot durable and visible. Idempotent.
+
+        A snapshot without data is valid.
 
         Raises:
             RaftError: The sink was canceled. The caller must not rely on the snapshot, and in particular must
@@ -129,6 +139,10 @@ class SnapshotStore(ABC):
     ) -> SnapshotSink:
         """Start a snapshot of the state after the entry at ``index`` and ``term``, and return its sink.
 
+        Support ``version`` 1, and reject every other version. Several sinks may be open at once. ``list`` and
+        ``open`` must later return the metadata unchanged: the numbers are unsigned 64-bit integers, the
+        configuration may be empty, and its IDs and addresses may contain any character.
+
         Raises:
             ConfigError: The store does not support this ``version``.
             StoreFullError, StorageError: The disk is full or failing.
@@ -136,7 +150,12 @@ class SnapshotStore(ABC):
 
     @abstractmethod
     def list(self) -> Sequence[SnapshotMeta]:
-        """Return the complete snapshots, newest first: by term, then by index, then by creation order."""
+        """Return the complete snapshots, newest first: by term, then by index, then by creation order.
+
+        Compare terms and indexes as numbers. Never list a snapshot whose sink is open, was canceled, or was
+        abandoned in a crash. ``open`` must accept every listed snapshot. The store may delete older
+        snapshots, but must keep the newest in this order, even if an older one was closed later.
+        """
 
     def unreadable(self) -> Sequence[tuple[int, int]]:
         """Return the (term, index) of each snapshot whose metadata cannot be read.
@@ -153,6 +172,8 @@ class SnapshotStore(ABC):
 
         The stream is read sequentially and need not be seekable. It must remain readable even if the store
         deletes the snapshot in the meantime.
+
+        Each call returns an independent stream, which must also work as a context manager.
 
         Raises:
             CorruptStoreError: The snapshot is corrupt.

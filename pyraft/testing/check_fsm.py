@@ -408,15 +408,16 @@ def restore_handles_short_reads(fixture: _FsmFixture) -> None:
     The source is not seekable and can be read only once. Some readers return fewer bytes than requested, so
     call read() without a size, or in a loop until it returns b"".
     """
-    taken, expected = _snapshot_and_state(fixture.make_with_commands())
+    taken, half = _persisted(fixture.make_with_commands().snapshot()), len(fixture.commands) // 2
     for chunk_size in (1, 7):
-        fsm = fixture.make_with_commands(len(fixture.commands) // 2)
+        fsm = fixture.make_with_commands(half)
         try:
             fsm.restore(cast(BinaryIO, _Pipe(taken, chunk_size)))
         except Exception:  # noqa: S112  (raising is allowed)
             continue
         _commit(fsm)
-        state = _state(fsm)
+        # Only the size of the reads differs, so that no other defect of restore() is blamed on it.
+        state, expected = _state(fsm), _state(_restore(fixture.make_with_commands(half), taken))
         if state != expected:
             raise _ContractViolation(
                 f"restore() loaded a partial state from a source that returns {chunk_size} bytes per read: "
@@ -445,6 +446,8 @@ def digest_depends_only_on_state(fixture: _FsmFixture) -> None:
             actual = _digest(fixture.make_with_commands(cut))
         _expect_digest(actual, expected, f"in a second instance after {cut} commands")
         restored = [_restore(fsm, taken) for fsm in (fixture.make(), fixture.make_with_commands())]
+        if _state(restored[1]) != _state(restored[0]):
+            restored.pop()  # restore_discards_previous_state reports this, and the digest is right to differ.
         where = f"in an instance restored from a snapshot after {cut} commands"
         for fsm in restored:
             _expect_digest(_digest(fsm), expected, where)

@@ -114,7 +114,7 @@ def new_store_is_empty(fixture: _LogStoreFixture) -> None:
     A server that finds entries starts from them instead of being bootstrapped.
     """
     fixture.expect_log([], "opening a new store")
-    _expect_missing(fixture.store, [0, 1, 2**32])
+    _expect_missing(fixture.store, [0, 1, 2**32], "opening a new store")
 
 
 def all_fields_round_trip(fixture: _LogStoreFixture) -> None:
@@ -261,9 +261,9 @@ def missing_entry_raises_log_not_found(fixture: _LogStoreFixture) -> None:
     (hashicorp/raft compares ErrLogNotFound by identity).
     """
     fixture.store.store_logs(logs(5, 8))
-    _expect_missing(fixture.store, [0, 1, 4, 9, 2**40])
+    _expect_missing(fixture.store, [0, 1, 4, 9, 2**40], "storing 5 to 8")
     fixture.store.delete_range(5, 6)
-    _expect_missing(fixture.store, [5, 6])
+    _expect_missing(fixture.store, [5, 6], "deleting 5 and 6")
     for first, last in ((1, 8), (6, 7), (7, 9), (9, 12), (8, 7)):
         try:
             entries = fixture.store.get_logs(first, last, NO_LIMIT)

@@ -38,6 +38,7 @@ from .conformance.transport import (
     closed_pipeline_rejects_sends,
     closed_transport_rejects_calls,
     forgotten_peer_can_be_called_again,
+    peer_close_fails_calls,
     peer_close_fails_pipelines,
 )
 from .conformance.transport_pair import (
@@ -64,6 +65,7 @@ def check_transport(make_pair: MakePair) -> None:
     Every field of every message must arrive intact. The contracts also cover timeouts, errors, ordering,
     messages of 3 MiB, and threads: none may start before ``serve`` or outlive ``close``. Snapshots are skipped
     unless the transport overrides ``install_snapshot``, and ``AskRequest`` unless it sets ``carries_questions``.
+    A transport needs no connections: it may notice a closed peer only when a timeout expires.
 
     Args:
         make_pair: A callable that returns two new transports that are not serving yet. Each must already know
@@ -198,18 +200,13 @@ def pending_requests_do_not_block_others(pair: _Pair) -> None:
     stream = _RecordedPipeline(pair)
     for number in range(1, 9):
         stream.send(pair.append(number, _entries(1)))
-    waiting = [
+    for _ in range(4):
         _BackgroundCall(lambda: pair.a.call(pair.peer, pair.append(100, _entries(1)), 600.0))
-        for _ in range(4)
-    ]
     _eventually(
         lambda: len(calls) == 4, "pending requests prevented other requests from reaching the handler"
     )
     assert pair.vote() == pair.granted()
     assert pair.call(AppendEntriesRequest(pair.header, 7)) == AppendEntriesResponse(pair.reply_header, 7)
-    pair.b.close()
-    for call in waiting:
-        _expect_transport_error(call.result, "a call whose peer closed")
 
 
 def concurrent_calls_get_their_own_responses(pair: _Pair) -> None:
@@ -364,6 +361,7 @@ CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
     pipeline_preserves_all_fields,
     pipeline_send_does_not_block,
     error_response_fails_pipeline,
+    peer_close_fails_calls,
     peer_close_fails_pipelines,
     closed_pipeline_rejects_sends,
     close_fails_pending_calls,

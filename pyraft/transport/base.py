@@ -110,6 +110,9 @@ class AppendPipeline(ABC):
         sends small requests itself. An implementation must therefore never block on the network, and must
         queue data that it cannot write immediately.
 
+        The requests must reach the peer's handler once each and in order. The rules of ``Transport.call`` for
+        fields and sizes apply, also to a request without entries.
+
         Raises:
             TransportError: The pipeline has failed or is closed. The caller cannot assume that any request in
                 flight was delivered.
@@ -117,7 +120,10 @@ class AppendPipeline(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close the stream, release its resources and wake any thread blocked on it. Idempotent."""
+        """Close the stream, release its resources and wake any thread blocked on it. Idempotent.
+
+        A new pipeline to the same peer must work afterward.
+        """
 
 
 @contextmanager
@@ -268,7 +274,10 @@ class Transport(ABC):
     @property
     @abstractmethod
     def local_address(self) -> str:
-        """The advertised address, at which peers reach this server."""
+        """The advertised address, at which peers reach this server.
+
+        It must be unique, not empty, and known before ``serve`` is called.
+        """
 
     def check_address(self, address: str) -> None:  # noqa: B027  (optional to override)
         """Raise ``ConfigError`` if ``address`` is not a valid server address for this transport.
@@ -284,7 +293,13 @@ class Transport(ABC):
 
     @abstractmethod
     def serve(self, handler: RpcHandler) -> None:
-        """Start passing incoming requests to ``handler``. Called once."""
+        """Start passing incoming requests to ``handler``. Called once.
+
+        The handler may respond later and from another thread, so keep delivering requests in the meantime.
+        Give each ``IncomingRpc`` a ``size_bytes`` of at least the total size of its commands. Its
+        ``abandoned`` must be False while the caller waits, and become True once the call has timed out; a
+        transport without connections can send the timeout with the request. A late response must be harmless.
+        """
 
     @abstractmethod
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
@@ -292,6 +307,14 @@ class Transport(ABC):
 
         Heartbeats and vote requests must never queue behind bulk data. Opening a connection may take
         additional time.
+
+        Every field of the request and the response must arrive intact. A request may have an entry of 3 MiB,
+        4,096 entries, and unsigned 64-bit indexes. Concurrent calls each receive their own response, and
+        never wait for another call or a pipeline.
+
+        If no response arrives, raise when the timeout expires. The call may fail earlier only if the peer is
+        known to be unreachable or closed. The error for an unreachable peer must contain its address, and the
+        error for a ``RaftError`` response must contain its message. Later calls must still work.
 
         Raises:
             TransportError: The call timed out, the connection failed, or the peer returned an error.
@@ -309,6 +332,10 @@ class Transport(ABC):
 
         Both callbacks run on a transport thread and must not block. A callback may still run after the
         pipeline is closed, so the caller must be able to recognize callbacks from an old pipeline.
+
+        Each request gets exactly one response until the stream fails. The first ``RaftError`` response fails
+        the stream, after the earlier responses were delivered. If the peer closes, the stream may fail or
+        stay silent, because the leader has its own timeout.
 
         Args:
             peer: The server to send to.
@@ -350,6 +377,15 @@ class Transport(ABC):
         the peer must not queue behind the snapshot. If the transfer fails before the last byte, the peer's
         handler must not be able to mistake the partial data for a complete snapshot.
 
+        Every field and every byte must arrive intact, even if the snapshot is empty or ``source`` returns
+        short reads. Read at most 64 MiB ahead of the peer's handler. If the handler responds before the last
+        byte, stop sending and return that response. If it returns or raises a ``RaftError``, include that
+        message in the error.
+
+        If the transfer fails or is canceled, or either transport closes, the handler's ``read`` must raise
+        ``TransportError`` within 10 seconds. The sender may notice a closed peer only when ``timeout``
+        expires.
+
         Args:
             peer: The server to send to.
             request: The snapshot's metadata.
@@ -377,11 +413,19 @@ class Transport(ABC):
         """Learn the members' IP addresses before they are needed. Called periodically; never blocks."""
 
     def forget(self, peer: Server) -> None:  # noqa: B027  (optional to override)
-        """Release the connections and threads kept for ``peer``. A later RPC to the peer reconnects."""
+        """Release the connections and threads kept for ``peer``. A later RPC to the peer reconnects.
+
+        An unknown peer is not an error.
+        """
 
     @abstractmethod
     def close(self) -> None:
         """Stop serving, fail all RPCs in flight with ``TransportError`` and release all resources.
 
         Calling this method again has no effect.
+
+        Do not wait for timeouts: calls and snapshot transfers raise at once, and open pipelines call
+        ``on_error``. Every thread that the transport has started must end within 10 seconds. Afterward,
+        ``call``, ``pipeline`` and ``install_snapshot`` raise ``TransportError``. The method may be called
+        before ``serve``.
         """

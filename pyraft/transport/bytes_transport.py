@@ -40,6 +40,9 @@ class BytesTransport(Transport):
     ``super()``. This class supplies the encoding, pipelines, snapshots and application RPCs. It does not
     authenticate or encrypt anything.
 
+    The constructor must not start threads; ``listen`` starts them. ``local_address`` must be unique, not
+    empty, and known when the constructor returns.
+
     Attributes:
         local_address: The address at which peers reach this server, as an attribute or a property.
         MAX_BYTES: The size limit of a request or a response, 16 MiB. Do not read more from the network.
@@ -74,6 +77,10 @@ class BytesTransport(Transport):
         Many threads call this method at once, and one call must not wait for another. Never resend data that
         may have arrived, because a forwarded command could be applied twice.
 
+        Deliver up to ``MAX_BYTES`` unchanged in each direction, and return the response to this very request.
+        Wait for the full timeout unless the request is known to have failed. A channel without connections,
+        such as a message broker, need not notice that the peer is absent or has closed.
+
         Raises:
             NotDeliveredError: The handler certainly did not and will not receive ``data``, so pyraft may send
                 it again. ``ConnectionRefusedError`` means the same.
@@ -86,6 +93,8 @@ class BytesTransport(Transport):
 
         pyraft first fails the RPCs in flight and unblocks the handler. A ``request`` that this method does not
         interrupt keeps a daemon thread until it returns.
+
+        Every thread that the subclass has started must end within 10 seconds.
         """
 
     def serve(self, handler: RpcHandler) -> None:

@@ -127,17 +127,19 @@ def _expect_log(store: LogStore, expected: list[Log], after: str) -> None:
         _expect(store.get_log(entry.index), entry, f"get_log({entry.index}) after {after}")
     if expected:
         _expect(store.get_logs(*ends, NO_LIMIT), expected, f"get_logs{ends} after {after}")
-    _expect_missing(store, [ends[0] - 1, ends[1] + 1])
+    _expect_missing(store, [ends[0] - 1, ends[1] + 1], after)
 
 
-def _expect_missing(store: LogStore, indexes: Iterable[int]) -> None:
+def _expect_missing(store: LogStore, indexes: Iterable[int], after: str) -> None:
     for index in indexes:
         try:
             entry = store.get_log(max(index, 0))
         except LogNotFoundError as error:
-            _expect(error.index, max(index, 0), "LogNotFoundError.index")
+            _expect(error.index, max(index, 0), f"LogNotFoundError.index of get_log({index}) after {after}")
             continue
-        raise _ContractViolation(f"get_log({index}) returned {entry!r} instead of raising LogNotFoundError")
+        raise _ContractViolation(
+            f"get_log({index}) returned {entry!r} instead of raising LogNotFoundError after {after}"
+        )
 
 
 def get_logs_respects_limits(fixture: _LogStoreFixture) -> None:
@@ -226,7 +228,7 @@ def gaps_are_rejected_or_preserved(fixture: _LogStoreFixture) -> None:
             (1, 11),
             "(first_index(), last_index()) after storing 1 to 3 and 10 to 11",
         )
-        _expect_missing(fixture.store, [4, 9])
+        _expect_missing(fixture.store, [4, 9], "storing 1 to 3 and 10 to 11")
         return
     try:
         fixture.store.store_logs(logs(10, 11))

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import ast
+import linecache
 import time
 from collections.abc import Callable
+from traceback import walk_tb
 from typing import Any
 
 from .common import _ContractViolation
 from .transport_pair import _BackgroundCall
 
+_KIT_MODULES = ("pyraft.testing.check_", "pyraft.testing.conformance.")
 _TIME_LIMIT = 45.0  # Seconds for one contract.
 _SHORTEST_LIMIT = 1.0
 _SLOW_FAILURE = 9.0  # Seconds. A contract that waits in vain for an event takes longer than this to fail.
@@ -53,8 +57,10 @@ class Report:
         """Raise one AssertionError that names and quotes each violated contract, if there is any."""
         lines = []
         for contract, error in self.failures.items():
-            is_finding = isinstance(error, _ContractViolation | AssertionError) and str(error)
-            finding = str(error) if is_finding else f"unexpected exception {error!r}"
+            is_finding = isinstance(error, _ContractViolation | AssertionError)
+            finding = (str(error) or "wrong result") if is_finding else f"unexpected exception {error!r}"
+            if not isinstance(error, _ContractViolation):  # A violation describes its own step.
+                finding += f". Step: {_failed_step(contract, error)}"
             reason = " ".join((contract.__doc__ or "").split())
             lines.append(
                 f"the {self._subject} violates the contract {contract.__name__}: {finding}. Contract: {reason}"
@@ -67,3 +73,27 @@ class Report:
             failure = AssertionError("\n\n".join(lines))
             failure.__notes__ = list(notes)
             raise failure from next(iter(self.failures.values()))
+
+
+def _failed_step(contract: Callable[..., None], error: Exception) -> str:
+    """Quote the statement of ``contract`` that failed, and name the subject's method if it raised or hung."""
+    step, method = "setting up or cleaning up", ""
+    for frame, line in walk_tb(error.__traceback__):
+        code = frame.f_code
+        if code is contract.__code__:
+            step = _statement_at(code.co_filename, line)
+        if code is contract.__code__ or frame.f_globals.get("__name__", "").startswith(_KIT_MODULES):
+            method = ""
+        else:
+            method = method or f", in {code.co_qualname}()"
+    return step + method
+
+
+def _statement_at(file: str, line: int) -> str:
+    """Return the innermost statement at ``line``, without its body or its assertion message."""
+    text = f"line {line} of {file}"  # The source may not be installed.
+    for node in ast.walk(ast.parse("".join(linecache.getlines(file)))):
+        if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or 0):
+            source = ast.unparse(node.test if isinstance(node, ast.Assert | ast.If) else node)
+            text = f"`{source.splitlines()[0]}`"
+    return text

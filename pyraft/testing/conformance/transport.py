@@ -35,6 +35,9 @@ from .transport_pair import (
     _RecordedPipeline,
 )
 
+_PEER_CLOSE_TIMEOUT = 2.0
+"""The timeout in seconds of an RPC whose peer closes. A transport without connections waits for all of it."""
+
 # Snapshots
 
 
@@ -242,10 +245,13 @@ def snapshot_can_be_canceled(pair: _Pair) -> None:
 
 
 def receiver_close_aborts_snapshots(pair: _Pair) -> None:
-    """Closing the receiver aborts a snapshot in flight on both sides. No threads remain once both are closed."""
+    """Closing the receiver fails the handler's read, and the sender fails at the latest when its timeout expires.
+
+    A closed transport rejects install_snapshot(), and no threads remain once both transports are closed.
+    """
     handler = pair.serve(None)
     received = _SnapshotReceiver(handler, _installed(pair))
-    sending = _BackgroundInstall(pair, _ENDLESS)
+    sending = _BackgroundInstall(pair, _ENDLESS, timeout=_PEER_CLOSE_TIMEOUT)
     assert received.started.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
     _call_with_timeout(pair.b.close)
     sending.expect_error("to a peer that closed")
@@ -283,8 +289,17 @@ SNAPSHOT_CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
 """Contracts that apply only to transports that override ``install_snapshot``."""
 
 
+def peer_close_fails_calls(pair: _Pair) -> None:
+    """A call whose peer closes without a response raises TransportError, at the latest when its timeout expires."""
+    handler = pair.serve(None)
+    call = _BackgroundCall(lambda: pair.vote(_PEER_CLOSE_TIMEOUT))
+    handler.next("the request")
+    _call_with_timeout(pair.b.close)
+    _expect_transport_error(call.result, "a call whose peer closed")
+
+
 def peer_close_fails_pipelines(pair: _Pair) -> None:
-    """When the peer closes, on_error is called exactly once, and send() then raises TransportError."""
+    """A pipeline whose peer has closed either stays silent, or calls on_error once and then rejects send()."""
     handler = pair.serve(pair.appended)
     stream = _RecordedPipeline(pair)
     stream.send(pair.append(1))
@@ -294,7 +309,12 @@ def peer_close_fails_pipelines(pair: _Pair) -> None:
     # Some transports detect the failure of an idle pipeline only on the next send.
     with suppress(TransportError):
         stream.send(pair.append(2))
-    stream.expect_error("when the peer closed")
+    try:
+        event = stream.events.get(timeout=_PEER_CLOSE_TIMEOUT)
+    except Empty:  # The leader replaces a silent pipeline after its own timeout.
+        _call_with_timeout(stream.pipeline.close)
+        return
+    assert isinstance(event, RaftError), f"on_reply({event}) was called for a request to a closed peer"
     stream.expect_nothing("after on_error")
     _expect_transport_error(lambda: stream.send(pair.append(3)), "send() on a broken pipeline")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -9,6 +10,8 @@ from contextlib import suppress
 from dataclasses import replace
 from io import RawIOBase
 from queue import Empty, SimpleQueue
+from traceback import walk_stack
+from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from ... import messages
@@ -118,7 +121,10 @@ class _Pair:
 
     def threads_left(self) -> list[str]:
         new = set(threading.enumerate()) - self.threads_before
-        return sorted(thread.name for thread in new if thread.name != "check-transport")
+        # BytesTransport.close need not interrupt a request.
+        return sorted(
+            t.name for t in new if not t.name.startswith(("check-transport", "pyraft-bytes-request"))
+        )
 
     def close(self, timeout: float) -> float:
         for source in self.sources:  # Stop any transport that would otherwise keep sending after the check.
@@ -171,7 +177,10 @@ class _BackgroundCall(Generic[T]):
     def __init__(self, function: Callable[[], T]) -> None:
         self._done: SimpleQueue[tuple[T] | BaseException] = SimpleQueue()
         self.timed_out = False
-        threading.Thread(target=self._run, args=(function,), daemon=True, name="check-transport").start()
+        self._thread = threading.Thread(
+            target=self._run, args=(function,), daemon=True, name="check-transport"
+        )
+        self._thread.start()
 
     def _run(self, function: Callable[[], T]) -> None:
         try:
@@ -185,10 +194,20 @@ class _BackgroundCall(Generic[T]):
             outcome = self._done.get(timeout=timeout)
         except Empty:
             self.timed_out = True
-            raise AssertionError(f"a call did not return within {timeout:g} s") from None
+            error = AssertionError(f"a call did not return within {timeout:g} s")
+            raise error.with_traceback(self._traceback()) from None
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome[0]
+
+    def _traceback(self) -> TracebackType | None:
+        """Return the thread's stack as a traceback, so that a hang is reported like an exception at that place."""
+        traceback, innermost = None, sys._current_frames().get(self._thread.ident or 0)
+        for frame, line in walk_stack(innermost) if innermost else ():
+            if frame.f_code is self._run.__code__:
+                break
+            traceback = TracebackType(traceback, frame, frame.f_lasti, line or frame.f_code.co_firstlineno)
+        return traceback
 
 
 def _call_with_timeout(function: Callable[[], T], timeout: float = 0.0) -> T:
@@ -201,7 +220,8 @@ def _expect_transport_error(function: Callable[[], object], when: str) -> Transp
         result = _call_with_timeout(function)
     except TransportError as error:
         return error
-    except AssertionError:
+    except AssertionError as error:
+        error.args = (f"{when}: {error}",)
         raise
     except BaseException as error:
         raise AssertionError(f"{when}: expected a TransportError, got {error!r}") from error

@@ -15,7 +15,7 @@ from pyraft.messages import AppendEntriesRequest, RequestVoteRequest, RequestVot
 from pyraft.testing import check_transport
 from pyraft.testing.conformance import transport
 from pyraft.testing.conformance import transport as transport_snapshots
-from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport
+from pyraft.transport import BytesTransport, GrpcTransport, InmemNetwork, InmemTransport
 from pyraft.transport.base import AppendPipeline, IncomingRpc
 from tests.sim.conformance.check_modules import set_in_all
 
@@ -45,6 +45,46 @@ def test_inmem_transport_with_delays_passes():
 def test_grpc_transport_passes(contract, monkeypatch):
     monkeypatch.setattr(checks, "CONTRACTS", (contract,))
     check_transport(grpc_pair)
+
+
+class BrokerTransport(BytesTransport):
+    """A transport that never learns of an absent peer, and whose close() interrupts no request."""
+
+    def __init__(self, topics, replies, address):
+        self.topics, self.replies, self.local_address = topics, replies, address
+
+    def listen(self, handler):
+        self.topics[self.local_address] = handler
+
+    def request(self, address, data, timeout):
+        self.replies.append(reply := SimpleQueue())
+
+        def deliver():
+            with suppress(KeyError, TransportError):
+                response = self.topics[address](data)
+                if address in self.topics:
+                    reply.put(response)
+
+        threading.Thread(target=deliver, daemon=True).start()
+        return reply.get(timeout=timeout)
+
+    def close(self):
+        self.topics.pop(self.local_address, None)
+
+
+@pytest.mark.slow
+def test_transport_without_connections_passes():
+    replies = []
+
+    def pair():
+        topics = {}
+        return BrokerTransport(topics, replies, "a"), BrokerTransport(topics, replies, "b")
+
+    try:
+        check_transport(pair)
+    finally:
+        for reply in replies:  # End the threads that still wait.
+            reply.put(b"")
 
 
 # ── deliberately broken transports ──
@@ -396,6 +436,7 @@ def test_broken_transport_is_rejected_with_the_violated_contract(broken, monkeyp
     with pytest.raises(AssertionError) as refused:
         check_transport(pair)
     assert f"violated contract: {contract.__doc__}" in refused.value.__notes__
+    assert "Step: `" in str(refused.value)
 
 
 def test_every_contract_has_a_unique_docstring():

@@ -233,6 +233,54 @@ def test_hang_does_not_hide_later_failures(hang, monkeypatch):
     assert text.endswith("too little time: pipeline_preserves_all_fields")
 
 
+@pytest.mark.parametrize("limit", ["step", "contract"])
+def test_hang_names_its_step_and_method(limit, hang, monkeypatch):
+    class Hangs(InmemTransport):
+        def forget(self, peer):
+            hang()
+
+        def serve(self, handler):
+            if limit == "contract":
+                hang()
+
+    set_in_all(monkeypatch, "_EVENT_TIMEOUT", 0.3)
+    monkeypatch.setattr(report, "_TIME_LIMIT", 0.5 if limit == "contract" else 45)
+    only(monkeypatch, check_transport, "forgotten_peer_can_be_called_again")
+    name = "serve" if limit == "contract" else "forget"
+    assert re.search(
+        rf"Step: `.*{name}.*`, in \S*Hangs.{name}", failure(check_transport, lambda: pair_of(Hangs))
+    )
+
+
+def test_exception_names_its_step_and_method(monkeypatch, tmp_path):
+    class Raises(InmemStore):
+        def delete_range(self, first, last):
+            raise KeyError(first)
+
+    only(monkeypatch, check_log_store, "delete_range_is_inclusive")
+    text = failure(check_log_store, lambda path: Raises(), tmp_path, False)
+    assert "Step: `fixture.store.delete_range(1, 3)`" in text and "Raises.delete_range()" in text
+
+
+def test_restore_that_keeps_the_state_violates_only_that_contract():
+    class Appends(FSM):
+        data = b""
+
+        def apply(self, log):
+            self.data += log.data
+
+        def snapshot(self):
+            return self.data
+
+        def digest(self):
+            return b"digest of " + self.data
+
+        def restore(self, source):
+            self.data += source.read()
+
+    assert violated(failure(check_fsm, Appends, [b"a", b"b"])) == ["restore_discards_previous_state"]
+
+
 def test_hanging_close_is_reported_only_by_its_contract(hang, monkeypatch):
     class Hangs(InmemTransport):
         close = hang
