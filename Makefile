@@ -165,7 +165,7 @@ simulate-some: $(STAMP)
 	$(VENV_PY) -m pyraft.testing run --seeds 10000:10300 --seconds 10 --budget 30 --at-least 30 $(ARGS)
 
 simulate: $(STAMP)
-	$(VENV_PY) -m pyraft.testing run --seeds 0:2000 --seconds 30 --long 0.02 --budget 480 --at-least 500 \
+	$(VENV_PY) -m pyraft.testing run --situations --seeds 0:2000 --seconds 30 --long 0.02 --budget 480 --at-least 500 \
 	    --check-determinism 10 --keep simulation-results/failed $(ARGS)
 
 night: $(STAMP)

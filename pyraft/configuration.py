@@ -43,6 +43,9 @@ _VOTER = Suffrage.VOTER  # read for every RPC response; an enum lookup takes 0.3
 class Server:
     """A member of a cluster.
 
+    This class is one entry of a ``Configuration``. The class that runs a member with the HTTP API is
+    ``pyraft.server.Server``.
+
     Attributes:
         id: The server's permanent ID.
         address: The address at which the other servers currently reach it.

@@ -66,6 +66,8 @@ def parse_members(text: str, name: str = "--members") -> dict[str, str]:
     # A list from a file may have one member per line.
     parts = (part.strip() for part in re.split("[,;\n]", text))
     for part in filter(None, parts):
+        if part.startswith("#"):
+            raise ExitError(USAGE, f"{name} cannot contain comments, got {part!r}. Remove it, or only its #")
         id, equals, address = map(str.strip, part.partition("="))
         if not equals or not id or not address or id in members:
             raise ExitError(

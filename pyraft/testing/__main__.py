@@ -57,6 +57,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _add_run(commands: argparse._SubParsersAction[_Parser]) -> None:
     parser = commands.add_parser("run", help="run and check a batch of seeds")
     parser.set_defaults(handler=_run)
+    parser.add_argument(
+        "--situations",
+        action="store_true",
+        help="list how often each situation was reached, as --forever does",
+    )
     seeds = parser.add_argument_group("seeds and time limits")
     seeds.add_argument(
         "--seeds",
@@ -141,7 +146,7 @@ def _run(args: argparse.Namespace) -> int:
             signal.signal(signum, handler)
     progress.clear()
     known = known_situations()
-    print(summary(batch.totals, known), flush=True)
+    print(summary(batch.totals, known, args.situations or args.forever), flush=True)
     if batch.totals.failures:
         return 1
     if args.forever:

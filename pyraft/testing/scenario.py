@@ -776,7 +776,7 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
         steps=scheduler.steps,
         virtual_seconds=scheduler.time,
         real_seconds=cluster.real_seconds,
-        operations=len(cluster.history if service is None else service.records),
+        operations=len(cluster.history) + len(cluster.commands) if service is None else len(service.records),
         coverage=dict(cluster.checker.coverage),
         failure=failure,
         events=list(scheduler.events),

@@ -19,7 +19,7 @@ from ...core.snapshot.disk_startup import check_not_on_disk, open_disk_state
 from ...core.snapshot.startup import _restore, restore_newest, snapshot_position
 from ...core.state.node_log import NodeLog
 from ...errors import ConfigError, FSMFailedError, RaftError
-from ...fsm import FSM, capabilities_of, disk_state
+from ...fsm import FSM, UpdateNeededError, capabilities_of, disk_state
 from ...log import Log, LogType
 from ...recovery import STATE_FOLDER, open_log
 from ...runtime import ThreadRuntime
@@ -308,4 +308,4 @@ def _cause(error: Exception) -> str:
     cause = error.__cause__ if isinstance(error, FSMFailedError) and error.__cause__ else error
     if isinstance(cause, KeyboardInterrupt):
         raise cause
-    return f"{type(cause).__name__}: {cause}"
+    return str(cause) if isinstance(cause, UpdateNeededError) else f"{type(cause).__name__}: {cause}"

@@ -390,8 +390,8 @@ def _speeds(totals: Totals) -> str:
     )
 
 
-def summary(totals: Totals, known: Sequence[str]) -> str:
-    """Format the results of a batch, including a table of the situations that it reached."""
+def summary(totals: Totals, known: Sequence[str], with_situations: bool = True) -> str:
+    """Format the results of a batch, optionally with a table of the situations that it reached."""
     passed = totals.seeds - len(totals.failures)
     lines = [
         f"{totals.seeds} seeds in {totals.seconds:.1f} s: {passed} passed, {len(totals.failures)} failed",
@@ -403,14 +403,19 @@ def summary(totals: Totals, known: Sequence[str]) -> str:
         different = sum(failure.startswith(_NONDETERMINISTIC) for failure in totals.failures.values())
         verdict = f"{different} differ" if different else "all equal"
         lines.append(f"{totals.compared} seeds run twice and compared: {verdict}")
-    lines += _table(totals)
     missing = unreached(totals, known)
-    for label, names in (
-        ("never reached", [name for name in missing if name not in WINDOWS]),
-        ("never reached by a crash", [name for name in missing if name in WINDOWS]),
-    ):
-        if names:
-            lines.append(f"{label}: {', '.join(names)}")
+    if with_situations:
+        lines += _table(totals)
+        for label, names in (
+            ("never reached", [name for name in missing if name not in WINDOWS]),
+            ("never reached by a crash", [name for name in missing if name in WINDOWS]),
+        ):
+            if names:
+                lines.append(f"{label}: {', '.join(names)}")
+    else:
+        lines.append(
+            f"reached {len(known) - len(missing)} of {len(known)} situations; --situations lists them"
+        )
     if totals.failures:
         lines.append("failures:")
         lines += [f"  seed {seed}: {failure}" for seed, failure in sorted(totals.failures.items())]

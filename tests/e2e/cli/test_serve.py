@@ -158,6 +158,12 @@ def test_members_list_accepts_whitespace_newlines_and_quotes(text):
     assert parse_members(text) == {"n1": "10.0.0.1:7000", "n2": "10.0.0.2:7000"}
 
 
+@pytest.mark.parametrize("rest", [",#n2=b:1", "\n # n2=b:1", "\n# a remark"])
+def test_members_list_rejects_comments(rest):
+    with pytest.raises(ExitError, match="cannot contain comments"):
+        parse_members("n1=a:1" + rest)
+
+
 def test_members_list_without_the_local_id_is_rejected(tmp_path):
     arguments = ["serve", str(tmp_path), "--id", "n1", "--members", "N1=10.0.0.1:7000"]
     with pytest.raises(ExitError, match="lists 'N1' but not this server; add 'n1'"):

@@ -49,8 +49,17 @@ def run(*arguments):
     return process.returncode, printed, errors
 
 
+def test_summary_is_short_and_counts_the_commands_of_a_custom_state_machine():
+    code, printed, _ = run("run", "--seeds", "0:1", "--fsm", "examples.find_the_bug.locks:Locks", *SHORT)
+
+    assert code == 0 and len(printed.splitlines()) < 8
+    assert re.search(r" [1-9]\d* operations", printed)
+
+
 def test_passing_seeds_print_a_summary_and_exit_with_code_0():
-    code, printed, errors = run("run", "--seeds", "0:4", "--check-determinism", 2, *SHORT, "--jobs", 2)
+    code, printed, errors = run(
+        "run", "--seeds", "0:4", "--situations", "--check-determinism", 2, *SHORT, "--jobs", 2
+    )
 
     assert (code, errors) == (0, "")
     assert "4 seeds in" in printed
