@@ -17,8 +17,9 @@ from typing import NamedTuple
 from .._addresses import split_address
 from ..configuration import Configuration
 from ..errors import ConfigError, StorageError
+from ..logstore.offline import StoppedStore
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
-from .offline import open_stopped, read_state
+from .offline import exit_on_error, read_state
 from .output import print_streaming, printable
 from .process import STARTUP_LINE, ensure_temp_dir, on_hangup
 
@@ -234,7 +235,9 @@ def _existing_servers(home: Path) -> dict[str, tuple[int, int, Configuration]]:
         if not directory.is_dir():
             continue
         try:
-            with closing(open_stopped(str(directory))) as store:
+            with exit_on_error():
+                store = StoppedStore(directory)
+            with closing(store):
                 state = read_state(store)
         except StorageError:  # The server reports corruption itself when it starts.
             continue

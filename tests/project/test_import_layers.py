@@ -151,6 +151,7 @@ CONFINED = {
         "embedding.member",
         "embedding.protocol",
         "embedding.supervisor",  # Locates the application without importing it.
+        "cli.data.factories",
         "cli.serve",  # Imports the state machine that --fsm names.
         "runtime.compiled",
         "runtime.lazy",
