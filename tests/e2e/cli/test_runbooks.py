@@ -133,7 +133,8 @@ class InProcessRunner(ProcessRunner):
 def test_runbook_commands_print_the_documented_output(page, tmp_path, monkeypatch, capsys):
     runner = (ProcessRunner if page in CRASHES else InProcessRunner)(tmp_path, PAGES[page])
     with practice_cluster(runner, monkeypatch):
-        follow(blocks(page), runner, capsys)
+        # The tests of custom stores run the remaining block.
+        follow([block for block in blocks(page) if "--log-store" not in block.code], runner, capsys)
 
 
 @contextmanager
