@@ -174,7 +174,10 @@ def _not_loaded(fsm: FSM, action: str, error: Exception) -> CodeReport:
 def _report_coverage(fsm: FSM, report: CodeReport) -> None:
     """Say what the comparison with the manifest has covered, and warn of the rest."""
     owner = dispatch._unwrap(fsm)
-    if not is_machine(owner) or (manifest := manifest_of(owner)) is None:
+    if not is_machine(owner):
+        report.checked.append("did not compare the source, which needs a Replicated or SqliteFSM class")
+        return
+    if (manifest := manifest_of(owner)) is None:
         text = (
             "the state has no manifest, so the commands were not compared with those of the running release. A "
             f"Server records one for a Replicated or SqliteFSM class, from cluster version {MANIFESTS}"

@@ -227,7 +227,10 @@ class Forwarder(ABC, Generic[P]):
         def is_late(pending: P) -> bool:
             return pending.deadline <= now or (gives_up and pending.deadline == inf)
 
-        detail = "; ".join(self._node.problems.describe()) or "this member or the cluster may be overloaded"
+        detail = (
+            "; ".join(self._node.problems.describe())
+            or "the leader may be unreachable, or a member overloaded"
+        )
         text = f"no leader accepted the request in time, and nothing was changed: {detail}. Retry it"
         self._drop_waiting(is_late, partial(NotAppliedError, text))
         late = list(filter(is_late, self._sent()))
