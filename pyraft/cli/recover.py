@@ -266,7 +266,7 @@ def _print_next_steps(id: str, members: Configuration, state: StoppedServer, use
     if others and not uses_store:
         ids = printable(", ".join(server.id for server in others))
         print_out(
-            f"Step 4. Start {ids} with empty directories and without bootstrap=, and call add_voter for each on "
+            f"Step 4. Start {ids} with empty directories and stores, without bootstrap=, and call add_voter for each on "
             f"{printable(id)}. With pyraft serve, pass --join {printable(address)} instead of --members"
         )
     elif others:

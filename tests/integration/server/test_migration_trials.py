@@ -171,7 +171,7 @@ def test_a_slow_trial_holds_every_entry_in_order_and_expires_no_session(sim):
     for future in others:
         sim.wait(future)
     for future in removed:
-        with pytest.raises(ConfigError, match="has no command 'clear'"):
+        with pytest.raises(ConfigError, match="no longer has the command 'clear'"):
             sim.wait(future)
     assert sim.versions() == [2, 2, 2] and len(sim.trials) == 3 and sim.is_alive(idle)
 
