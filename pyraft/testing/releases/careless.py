@@ -64,6 +64,7 @@ class CarelessCluster(ServiceCluster):
         self._orders: list[Order] = []
         self._readings: list[Reading] = []
         self._has_changed_replay = False
+        self._interrupted: set[str] = set()  # The servers that have crashed while they caught up.
         super().__init__(servers, seed, **options)
         self.clients_wait = True
         setattr(self.checker, "started", self._check_start)  # noqa: B010
@@ -200,6 +201,7 @@ class CarelessCluster(ServiceCluster):
         if self._rng.random() < self._release.crash_rate / 3:
             self.run(self._rng.random() * _PAUSE)
             self.crash(server)
+            self._interrupted.add(server.id)
             self._start(server)
         self._spawn(server, partial(self._read, server))
         for _ in range(0 if self.clients_wait else 2):
@@ -309,6 +311,9 @@ class CarelessCluster(ServiceCluster):
         for reading in self._readings:
             self._release.check_fit(reading, self._orders)
             if difference := find_difference(reading, self._orders):
+                if reading.server in self._interrupted and not self._is_diverged():
+                    # It has forgotten to verify its state, which leaves a ``Server``'s periodic verification.
+                    self.leader().raft.verify_state(_TIMEOUT).exception()
                 try:
                     self.run_until(self._is_diverged, _TIMEOUT)
                 except TimeoutError:

@@ -7,7 +7,7 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, Replicated, command, query
 from pyraft.cli.main import main
 from pyraft.server.gateway import migrations
-from pyraft.store import SqliteFSM, commands, encode_call
+from pyraft.store import SqliteFSM, commands, encode_call, read_answer
 from pyraft.store.dispatch import class_versions
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.deployments import Deployment
@@ -172,7 +172,7 @@ def test_a_slow_trial_holds_every_entry_in_order_and_expires_no_session(sim):
         sim.wait(future)
     for future in removed:
         with pytest.raises(ConfigError, match="no longer has the command 'clear'"):
-            sim.wait(future)
+            read_answer(sim.wait(future).answers[0])
     assert sim.versions() == [2, 2, 2] and len(sim.trials) == 3 and sim.is_alive(idle)
 
 
