@@ -39,6 +39,7 @@ from .domain.machine import (
     declare,
     holder_of,
     local_entry,
+    manifest_of,
     migration_failure,
     object_for,
     set_holder,
@@ -141,13 +142,21 @@ class _Bookkeeping(Bookkeeping):
                     "migrate() converts it. If all servers already run this code, a @command can convert or delete it",
                     Severity.MISFIT if is_replaced else severity,
                 )
-        # A replay rebuilds the data under the new name, but the members could not use each other's snapshots.
-        agreed = manifest.attributes if manifest and not set(initial) <= set(manifest.attributes) else ()
-        for name in agreed:
-            if name not in initial and name not in self.drift and not hasattr(type(holder), name):
-                text = f"{owner} replaces the attribute {name!r} with another. To rename it, {ADD_VERSION}"
-                # If the state has it, a command still assigns it, and may now create it on first use.
-                yield Difference(name, text, Severity.PROBLEM if hasattr(holder, name) else Severity.MISFIT)
+        for name in self.replaced_attributes(holder, manifest):
+            text = (
+                f"{owner} replaces the attribute {name!r} with another, so the members could not use each other's "
+                f"snapshots. To rename it, {ADD_VERSION}"
+            )
+            # If the state has it, a command still assigns it, and may now create it on first use.
+            yield Difference(name, text, Severity.PROBLEM if hasattr(holder, name) else Severity.MISFIT)
+
+    def replaced_attributes(self, holder: Replicated, manifest: Manifest | None) -> list[str]:
+        """Return the attributes of ``manifest`` that the class has exchanged for others, without hiding any data."""
+        initial = set(holder._replicated.attribute_names(holder))
+        agreed = manifest.attributes if manifest and not initial <= set(manifest.attributes) else ()
+        return [
+            name for name in agreed if name not in {*initial, *self.drift} and not hasattr(type(holder), name)
+        ]
 
 
 class Replicated(FSM):
@@ -233,6 +242,12 @@ class Replicated(FSM):
         with self._replicated.lock:
             self._attach()
             holder = holder_of(self)
+            for name in self._replicated.replaced_attributes(holder, manifest_of(self)):
+                if not hasattr(holder, name):  # A replay has rebuilt its data under another name.
+                    raise ConfigError(
+                        f"cannot take a snapshot until all members have replaced the attribute {name!r}, because "
+                        "the previous code could not load it"
+                    )
             packed = holder._attach().pack(holder)
             if drift := self._replicated.drift:  # A command may have converted the attributes since.
                 state = {
@@ -302,7 +317,15 @@ class Replicated(FSM):
         with self._replicated.lock:
             self._attach()
             holder = holder_of(self)
-            return " ".join([*sorted(holder._attach().initial_types), *holder.__pyraft_schema__.layout()])
+            # A removed attribute survives in a snapshot but not in a replay. Releases without a manifest ignore that.
+            leftovers = [
+                name
+                for name in self._replicated.drift
+                if self._replicated.manifests and hasattr(holder, name)
+            ]
+            return " ".join(
+                [*sorted({*holder._attach().initial_types, *leftovers}), *holder.__pyraft_schema__.layout()]
+            )
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Mark the object as used by a server, which rejects direct calls even before the first command."""

@@ -68,6 +68,7 @@ class CarelessCluster(ServiceCluster):
         super().__init__(servers, seed, **options)
         self.clients_wait = True
         setattr(self.checker, "started", self._check_start)  # noqa: B010
+        setattr(self.checker, "logged_error", partial(self._check_error, self.checker.logged_error))  # noqa: B010
         self.checker.expects_divergence = self._release.changes_results
 
     def _code(self, server: SimServer) -> Code:
@@ -294,12 +295,20 @@ class CarelessCluster(ServiceCluster):
         # The cluster may leave old code behind only while its server is down or runs the new code.
         logged = [order for order in self._orders if order.command in self.checker.observed.command_indexes]
         is_behind = self._has_migration() or any(order.uses - release.old.features for order in logged)
+        # Once every server has replayed the log into a renamed attribute, their snapshots have the new name.
+        is_behind |= (
+            release.ignores_reports and not release.old.is_sqlite and "orders" not in release.new.stored
+        )
         return is_behind and server.id in self._installed
 
     def _check_stop(self, server: SimServer) -> None:
         failure = server.boot_error or (server.raft and server.raft.failure)
         if failure and not self._may_stop(server) and not self._is_diverged():
             raise Violation("stopped", f"{server.id} stopped although its code fits the state: {failure}")
+
+    def _check_error(self, check: Callable[..., None], text: str, *args: Any, **kwargs: Any) -> None:
+        if not (self._release.loses_something and "have replaced the attribute" in text):
+            check(text, *args, **kwargs)
 
     def _check_start(self, server: SimServer, raft: Raft) -> None:
         if not self._may_stop(server):  # Code that cannot load the newest snapshot tries an older one.

@@ -337,3 +337,18 @@ def test_rollback_from_an_unused_attribute_is_no_problem():
 
         assert problems(sim) == [""] * 3
         assert [each.name for each in differences(sim.servers[0].fsm)] == ["notes"]
+        for server in sim.servers[1:]:  # They replay the log, so they lack the attribute.
+            sim.upgrade(server, sim.code)
+        assert not sim.wait(sim.cluster.leader().raft.verify_state(timeout=10)).divergence
+
+
+def test_replay_into_a_renamed_attribute_is_saved_only_once_all_members_have_it():
+    renamed = with_attributes(purchases=[5])
+    with deployed(with_attributes(orders=[5]), renamed) as sim:
+        with pytest.raises(ConfigError, match="replaced the attribute 'orders'"):
+            sim.servers[0].fsm.snapshot()
+        for server in sim.servers[1:]:
+            sim.upgrade(server, renamed)
+
+        assert problems(sim) == [""] * 3
+        assert b"purchases" in snapshot_of(sim)
