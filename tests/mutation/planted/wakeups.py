@@ -43,8 +43,8 @@ WAKEUP_CHAIN = Suite(
         (
             "stalled-lanes-not-reset",
             "runtime/threads.py",
-            ("                if is_stalled:\n                    self._chain.reset_lanes()\n"),
-            "                pass\n",
+            "            elif is_stalled:\n                self._chain.reset_lanes()\n",
+            "",
         ),
         (
             "stall-ignored-once-set",
