@@ -33,12 +33,8 @@ WAKEUP_CHAIN = Suite(
         (
             "wakeup-not-passed-on",
             "runtime/threads.py",
-            (
-                "            except AttributeError:\n"
-                "                self._chain.wake_next()\n"
-                "            else:"
-            ),
-            ("            except AttributeError:\n                pass\n            else:"),
+            "                self._chain.wake_next()\n",
+            "                pass\n",
         ),
         (
             "stalled-lanes-not-reset",
