@@ -130,7 +130,7 @@ def test_watch_converges_to_the_store_despite_a_small_history(tmp_path):
                 last.result()
         end = client.put("w/end", b"").result()
         while "w/end" not in table:
-            changes = watch._stream.next().result(WAIT_TIMEOUT)
+            changes = watch._stream.mark_delivered(watch._stream.next().result(WAIT_TIMEOUT))
             table = dict(changes.puts) if changes.is_whole else table | changes.puts
             for key in changes.deletes:
                 table.pop(key, None)

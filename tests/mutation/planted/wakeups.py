@@ -63,12 +63,8 @@ WAKEUP_CHAIN = Suite(
         (
             "interrupt-leaks-lane",
             "runtime/threads.py",
-            (
-                "        finally:  # also runs when a KeyboardInterrupt ends the wait\n"
-                "            try:\n"
-                "                del"
-            ),
-            ("        except Exception: raise\n        else:\n            try:\n                del"),
+            "        finally:\n            if self._is_woken",
+            "        except Exception: raise\n        else:\n            if self._is_woken",
         ),
         (
             "interrupt-leaves-notify-flag-set",

@@ -214,20 +214,17 @@ def far_behind(seconds, entries):
     return runtime, replicator, peer.pipelines[0].sent
 
 
-def test_catch_up_sends_small_requests_with_pauses_between_them():
-    runtime, replicator, sent = far_behind(0.001, entries("1" * 2000))
+def test_catch_up_does_not_pause_while_no_commands_arrive():
+    _, replicator, sent = far_behind(0.001, entries("1" * 5000))
 
-    for count in (1, 2, 3, 4):
-        wake_at = replicator._send_pending()
-        assert [len(request.entries) for request in sent] == [512, 512, 512, 464][:count]
-        if count < 4:
-            assert wake_at == pytest.approx(runtime.at + 0.002)
-            assert replicator._send_pending() == wake_at  # an early wakeup changes nothing
-        runtime.at = wake_at
+    replicator._send_pending()
+
+    assert [len(request.entries) for request in sent][:2] == [2048, 2048]
 
 
 def test_slow_disk_does_not_lengthen_catch_up_pause_beyond_limit():
-    runtime, replicator, sent = far_behind(3.0, entries("1" * 600))
+    runtime, replicator, sent = far_behind(0.2, entries("1" * 600))
+    append(replicator, 10)
 
     assert replicator._send_pending() == pytest.approx(runtime.at + 0.02)
     assert len(sent) == 1
@@ -250,12 +247,12 @@ def test_catch_up_is_throttled_further_under_write_load():
 
     assert [len(request.entries) for request in sent] == [160]
     assert wake_at == pytest.approx(runtime.at + 0.008)
+    assert replicator._send_pending() == wake_at  # an early wakeup changes nothing
     replicator._transport.pipelines[0].answer()
     replicator._process_responses()
     runtime.at += 1.0  # no further command
-    wake_at = replicator._send_pending()
-    assert [len(request.entries) for request in sent] == [160, 512]
-    assert wake_at == pytest.approx(runtime.at + 0.002)
+    replicator._send_pending()
+    assert [len(request.entries) for request in sent] == [160, 1840]
 
 
 def test_catch_up_outpaces_log_growth():
