@@ -197,6 +197,25 @@ def test_removed_command_is_reported_and_retired_before_it_can_stop_a_quorum():
         assert problems(sim) == [""] * 3
 
 
+@pytest.mark.parametrize("route", ["session", "gateway", "apply"])
+def test_member_without_a_parameter_accepts_its_default(route):
+    class Wider(Old):
+        @command
+        def add(self, item, urgent=False):
+            return urgent
+
+    class Narrower(Old):
+        @command
+        def add(self, item):
+            return False
+
+    with deployed(Wider, Narrower) as sim:
+        lead(sim, sim.servers[0])
+
+        assert ROUTES[route](sim, Wider.add, 1, False) is False
+        sim.assert_members_agree()
+
+
 def test_inserted_parameter_is_reported_and_a_renamed_one_is_not():
     class Inserted(Old):
         @command

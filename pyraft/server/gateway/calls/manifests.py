@@ -168,7 +168,8 @@ class Manifests:
 
         def ask_for_terms(described: RaftFuture[Survey]) -> RaftFuture[None]:
             declared = {tuple(term) for about in _with_code(described.result()) for term in about["terms"]}
-            wanted = _wanted_terms(before, declared, calls) | (set() if old else declared)
+            usable = before.active - set(self.describe(current, before.active)["lacks"])
+            wanted = _wanted_terms(before, usable, declared, calls) | (set() if old else declared)
             return self._then(self._ask(version, wanted), partial(append, wanted))
 
         def append(wanted: set[Term], surveyed: RaftFuture[Survey]) -> RaftFuture[None] | None:
@@ -197,14 +198,17 @@ def _with_code(survey: Survey) -> list[Description]:
     return [about for about in survey.descriptions.values() if about and "terms" in about]
 
 
-def _wanted_terms(manifest: Manifest, declared: set[Term], calls: list[Call]) -> set[Term]:
+def _wanted_terms(
+    manifest: Manifest, usable: frozenset[Term], declared: set[Term], calls: list[Call]
+) -> set[Term]:
     """Return the terms of ``manifest``, those that ``calls`` add, and those that bind no older code."""
     wanted = {
         *manifest.active,
         *manifest.retired,
         *(term for term in declared if term[0] in ("argument", "parameter")),
     }
-    known = manifest.active | {term for term in declared if term[0] in ("argument", "codec")}
+    # Read the calls as ``refusal`` does, or it could miss a term that nobody was asked about.
+    known = usable | {term for term in declared if term[0] in ("argument", "codec")}
     for call in calls:
         if call.name != MIGRATE:
             wanted.update(
