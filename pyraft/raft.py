@@ -519,7 +519,7 @@ class Raft(Generic[_FSM_co]):
         if timeout is not None:  # Like the condition above, this one saves a function call per command.
             timeout = checked_timeout(timeout)
         if self._guard is not None and is_guarded and (forward or self._state.role is _LEADER):
-            submit = partial(self._submit_guarded, type, (extensions, timeout, future, forward, False))
+            submit = partial(self._submit_guarded, type, extensions, (future, forward, False))
             self._guard(data, extensions, timeout, forward, future, submit)
             return
         if forward:
@@ -537,8 +537,10 @@ class Raft(Generic[_FSM_co]):
         except RaftError as error:
             future.try_set_exception(error)
 
-    def _submit_guarded(self, type: LogType, rest: tuple[Any, ...], data: bytes) -> None:
-        self._propose(type, data, *rest)
+    def _submit_guarded(
+        self, type: LogType, extensions: bytes, rest: tuple[Any, ...], data: bytes, timeout: float | None
+    ) -> None:
+        self._propose(type, data, extensions, timeout, *rest)
 
     def _rejection_error(self) -> RaftError:
         if self._state.role is RaftState.SHUTDOWN:
@@ -1484,7 +1486,8 @@ class RaftInternals:
     def guard_proposals(self, guard: Callable[..., None] | None) -> None:
         """Pass the application's commands and barriers through ``guard``.
 
-        It receives the data, the extensions, the timeout, ``forward``, the future, and a function that submits data.
+        It receives the data, the extensions, the timeout, ``forward``, the future, and a function that submits data
+        with a timeout.
         """
         self._raft._guard = guard
 

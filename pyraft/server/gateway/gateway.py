@@ -35,10 +35,8 @@ from ...store.dispatch import (
     required_version,
     store_of,
 )
-from ...store.domain.machine import is_machine
 from ...store.internals import NO_SESSION
 from ...store.versions import TYPED_CALLS
-from .calls.direct import DirectCalls
 from .counters import RequestCounters
 from .forwarding import ProposalForwarder
 from .futures import chain
@@ -158,8 +156,8 @@ class Gateway:
         self.overview = Overview(self, self._runtime)
         self._join_handler = JoinHandler(raft, self._runtime)
         RaftInternals(raft).request_commits_while(self.requests.has_watchers)
-        if isinstance(fsm, Sessions) and self.versions is not None and is_machine(fsm.fsm):
-            self._internals.guard_proposals(DirectCalls(raft, fsm, self.versions, self._runtime))
+        if self._sessions is not None:
+            self._internals.guard_proposals(self._sessions.direct_calls)
         raft.answer_with(self._handle_rpc)
 
     def close(self) -> None:

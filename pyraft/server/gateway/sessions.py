@@ -23,7 +23,9 @@ from ...store.codec import command_error, pack, unpack_request, was_not_admitted
 from ...store.commands import check as check_store_command
 from ...store.commands import required_version as required_store_version
 from ...store.dispatch import check_command_limits, check_request, is_store, rejected_form
+from ...store.domain.machine import is_machine
 from ...store.internals import NO_SESSION
+from .calls.direct import DirectCalls
 from .futures import when_all_done
 from .key_ages import KeyAges
 from .proposals import (
@@ -153,6 +155,9 @@ class SessionHandler:
         self._backoff = None if store is None else QueueBackoff(raft, sessions, store, runtime)
         self.ages = None if store is None else KeyAges(raft, sessions, store, runtime)
         self.admission = AdmissionQueue(raft, runtime)
+        self.direct_calls = (
+            DirectCalls(raft, sessions, self.versions, runtime) if is_machine(sessions.fsm) else None
+        )
         self._expiry = SessionExpiry(
             raft, sessions, runtime, self._on_tick, self.ages, self.versions.migrations.poll, self.admission
         )
@@ -162,6 +167,8 @@ class SessionHandler:
 
     def _on_tick(self, is_leader: bool) -> None:
         self.versions.tick(is_leader)
+        if self.direct_calls is not None:
+            self.direct_calls.tick()
         if self._backoff is not None:
             self._backoff.tick(is_leader)
         if self.ages is not None:

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from pyraft import CommandFailedError, ConfigError, Replicated, Sessions, command
+from pyraft import CommandFailedError, ConfigError, NotAppliedError, Replicated, Sessions, command
 from pyraft.log import Log
 from pyraft.raft import RaftInternals
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
@@ -371,3 +371,38 @@ def test_replay_into_a_renamed_attribute_is_saved_only_once_all_members_have_it(
 
         assert problems(sim) == [""] * 3
         assert b"purchases" in snapshot_of(sim)
+
+
+@pytest.mark.parametrize("timeout", [0, 1, 7])
+def test_forwarded_call_times_out_during_the_check_and_is_never_applied(timeout):
+    with deployed(Old, New, New, New) as sim:
+        server = followers(sim)[0]
+        sim.cluster.partition([server])
+        first, *expired, last = (
+            server.raft.apply(encode_call(*call), limit, forward=True)
+            for call, limit in [
+                ([New.bump], 60),
+                ([New.bump], timeout),
+                ([Old.add, 1], timeout),
+                ([New.bump], 60),
+            ]
+        )
+        sim.cluster.run(timeout + 0.3)
+
+        assert all(call.done() and isinstance(call.exception(), NotAppliedError) for call in expired)
+        sim.cluster.heal()
+        assert (sim.wait(first), sim.wait(last)) == (1, 2)
+
+
+def test_time_in_the_check_counts_toward_the_timeout_of_a_forwarded_call():
+    with deployed(Old, New, New, New) as sim:
+        server = followers(sim)[0]
+        sim.cluster.partition([server])
+        server.raft.apply(encode_call(New.bump), 1, forward=True)
+        behind = server.raft.apply(encode_call(Old.add, 1), 8, forward=True)
+        sim.cluster.run(7.7)
+        assert not behind.done()
+        sim.cluster.run(0.6)
+
+        assert behind.done()
+        assert isinstance(behind.exception(), NotAppliedError)

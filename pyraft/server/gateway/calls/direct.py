@@ -31,9 +31,10 @@ _SMALL_QUEUE = 64
 class _Waiting(NamedTuple):
     data: bytes
     arrived_at: float
-    timeout: float  # For the whole operation.
+    timeout: float | None
+    deadline: float  # Only the timeout of a forwarded call covers the whole operation.
     future: RaftFuture[Any]
-    submit: Callable[[bytes], None]
+    submit: Callable[[bytes, float | None], None]
 
 
 class DirectCalls:
@@ -46,6 +47,8 @@ class DirectCalls:
         self._runtime = runtime
         self._lock = runtime.lock()
         self._waiting: deque[_Waiting] = deque()
+        # Whoever removes a call's entry decides its outcome, so a call that has expired is never submitted.
+        self._deadlines: dict[RaftFuture[Any], float] = {}
         self._drained: RaftFuture[None] = RaftFuture(runtime)
 
     def __call__(
@@ -55,9 +58,11 @@ class DirectCalls:
         timeout: float | None,
         is_forwarded: bool,
         future: RaftFuture[Any],
-        submit: Callable[[bytes], None],
+        submit: Callable[[bytes, float | None], None],
     ) -> None:
-        """Call ``submit`` with the data to append, now or later, or else fail ``future``. Thread-safe."""
+        """Call ``submit`` with the data and the remaining timeout, now or later, or fail ``future``. Thread-safe."""
+        now = self._runtime.now()
+        deadline = now + timeout if is_forwarded and timeout is not None else inf
         # The gateway's own entries, such as the expiry of a session, must keep their place among its commands.
         is_own = extensions.startswith(MARK) and call_in(self._sessions, data) is None
         capacity = self._raft.config.max_proposals
@@ -65,7 +70,7 @@ class DirectCalls:
             with suppress(TimeoutError, WouldDeadlockError):
                 self._drained.result(timeout)
         if is_own or not (self._waiting or self._versions.is_new(data)):
-            submit(data)
+            submit(data, self._remaining(timeout, deadline))
         elif len(self._waiting) >= capacity:
             future.try_set_exception(
                 EnqueueTimeoutError(
@@ -73,39 +78,58 @@ class DirectCalls:
                 )
             )
         else:
-            limit = timeout if is_forwarded and timeout is not None else inf
-            self._put(_Waiting(data, self._runtime.now(), limit, future, submit))
+            self._put(_Waiting(data, now, timeout, deadline, future, submit))
+
+    def tick(self) -> None:
+        """Fail the waiting calls whose timeout has expired."""
+        now = self._runtime.now()
+        with self._lock:
+            late = [future for future, deadline in self._deadlines.items() if deadline <= now]
+        for future in filter(self._claim, late):
+            future.try_set_exception(
+                NotAppliedError("timed out waiting for a check of the members' code. Nothing was changed")
+            )
+
+    def _claim(self, future: RaftFuture[Any]) -> bool:
+        with self._lock:
+            return self._deadlines.pop(future, None) is not None
+
+    def _remaining(self, timeout: float | None, deadline: float) -> float | None:
+        return timeout if deadline == inf else max(0.0, deadline - self._runtime.now())
 
     def _put(self, call: _Waiting) -> None:
         with self._lock:
             self._waiting.append(call)
+            self._deadlines[call.future] = call.deadline
             if len(self._waiting) > 1:
                 return
             self._drained = RaftFuture(self._runtime)
         self._release(0, None)
 
     def _may_wait(self, call: _Waiting) -> bool:
-        has_no_hope = call.timeout == inf and self._raft.leader_id is None
-        return self._runtime.now() < call.arrived_at + (_LEADERLESS_SECONDS if has_no_hope else call.timeout)
+        has_no_hope = call.deadline == inf and self._raft.leader_id is None
+        return self._runtime.now() < (call.arrived_at + _LEADERLESS_SECONDS if has_no_hope else call.deadline)
 
     def _release(self, checked: int, check: Any) -> None:
         """Submit the waiting calls in order. The future ``check`` has the refusals of the first ``checked``."""
         while True:
             call = self._waiting[0]  # It stays, or a new call would overtake it.
-            is_new, error = self._versions.is_new(call.data), None if check is None else check.exception()
+            is_new = not call.future.done() and self._versions.is_new(call.data)
+            error = None if check is None else check.exception()
             if is_new and (checked <= 0 or (isinstance(error, ReadTimeoutError) and self._may_wait(call))):
                 with self._lock:
-                    commands = [each.data for each in self._waiting]
+                    commands = [b"" if each.future.done() else each.data for each in self._waiting]
                 self._versions.check_direct(commands).add_done_callback(partial(self._release, len(commands)))
                 return
+            is_claimed = self._claim(call.future)
             try:
                 if is_new and error is not None:
                     raise NotAppliedError(f"failed to ask the members whether they can run the call: {error}")
                 refusal = check.result()[-checked] if is_new else None
                 # A compatible call that may not migrate the state runs on the current class version.
-                call.submit(
-                    self._versions.harmless(call.data) or read_answer(refusal) if refusal else call.data
-                )
+                data = self._versions.harmless(call.data) or read_answer(refusal) if refusal else call.data
+                if is_claimed:
+                    call.submit(data, self._remaining(call.timeout, call.deadline))
             except Exception as failure:
                 call.future.try_set_exception(failure)
             checked -= 1
