@@ -69,7 +69,13 @@ from .messages import OLDEST_ACCEPTED_PROTOCOL_VERSION
 from .observers import LeadershipChanges, Observer
 from .runtime.compiled import is_compiled
 from .runtime.fs import check_directory_path
-from .runtime.process import ForkGuard, check_gil_enabled, check_threads_not_patched, check_unix
+from .runtime.process import (
+    ForkGuard,
+    check_gil_enabled,
+    check_threads_not_patched,
+    check_unix,
+    process_identity,
+)
 from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .snapshots.inmem import InmemSnapshotStore
@@ -514,7 +520,7 @@ class Raft(Generic[_FSM_co]):
                 f"({self._config.max_command_bytes}). Split it, or store the data elsewhere and replicate a "
                 "reference"
             )
-        if self._fork_guard.is_child or not self._started:
+        if process_identity[0] != self._fork_guard._identity or not self._started:
             self._check_usable()
         if timeout is not None:  # Like the condition above, this one saves a function call per command.
             timeout = checked_timeout(timeout)
@@ -532,8 +538,10 @@ class Raft(Generic[_FSM_co]):
             # correct at the moment when the role was read.
             future.try_set_exception(self._rejection_error())
             return
+        proposal = type, data, extensions, future
         try:
-            self._proposals.put((type, data, extensions, future), timeout)
+            if not self._proposals.try_put(proposal):
+                self._proposals.put(proposal, timeout)
         except RaftError as error:
             future.try_set_exception(error)
 

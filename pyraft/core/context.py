@@ -135,7 +135,6 @@ class NodeContext(NodeServices):
             transfer = self._pending_transfer
             until = deadline if transfer is None else min(deadline, transfer.deadline)
             event = self.inbox.take(until)
-            self.runtime.look_after_callers()
             if type(event) not in _COMMON_EVENTS:
                 if isinstance(event, IncomingRpc):
                     self.release_rpc_bytes(event.size_bytes)
@@ -147,6 +146,7 @@ class NodeContext(NodeServices):
                 if transfer is None or until == deadline:
                     now = self.runtime.now()
                     self.metrics.main_woke_late(now - deadline)
+                    self.runtime.look_after_callers()
                     self.fsm.unread_errors.log_pending(now)
                     self.problems.log_periodically(now)
                     self.transport._look_up_members(self.state.configuration)

@@ -36,50 +36,59 @@ _UNPATCHED_ADVICE = (
 )
 
 
+class _UncachedIdentity:
+    """The substitute for ``process_identity`` where the kernel cannot clear memory in a forked child."""
+
+    def __getitem__(self, position: int) -> int:
+        return _read_identity()
+
+    def __setitem__(self, position: int, value: int) -> None:
+        pass
+
+
+def _read_identity() -> int:
+    # uWSGI forks in C and runs no hooks. The PID alone is not enough, because a descendant may reuse it.
+    return _forks << 32 | os.getpid()
+
+
+def _new_identity_cache() -> memoryview | _UncachedIdentity:
+    if sys.platform == "linux":
+        with suppress(OSError):
+            page = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE)
+            page.madvise(_MADV_WIPEONFORK)
+            return memoryview(page).cast("q")
+    return _UncachedIdentity()
+
+
+process_identity = _new_identity_cache()
+"""Item 0 equals a ``ForkGuard``'s ``_identity`` only in the process that created the guard.
+
+Reading it takes neither a system call nor a function call, so every command can afford the comparison.
+"""
+
+
 def _count_fork() -> None:
     global _forks
     _forks += 1
+    process_identity[0] = 0  # An emulator may accept MADV_WIPEONFORK and ignore it.
 
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_count_fork)
 
 
-def _new_pid_cache() -> memoryview | None:
-    """Return room for a PID that the kernel resets to 0 in a forked child, or None if it cannot do that."""
-    if sys.platform == "linux":
-        with suppress(OSError):
-            page = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE)
-            page.madvise(_MADV_WIPEONFORK)
-            return memoryview(page).cast("i")
-    return None
-
-
-_pid_cache = _new_pid_cache()  # Without it, every command would make two or three system calls for the PID.
-
-
-def _read_pid() -> int:
-    pid = os.getpid()
-    if _pid_cache is not None:
-        _pid_cache[0] = pid
-    return pid
-
-
 class ForkGuard:
     """A detector for use after ``fork``. A child process inherits an object's memory but not its threads."""
 
-    __slots__ = ("_forks_at_creation", "_pid")
+    __slots__ = ("_identity",)
 
     def __init__(self) -> None:
-        self._forks_at_creation = _forks
-        self._pid = _read_pid()
+        self._identity = process_identity[0] = _read_identity()
 
     @property
     def is_child(self) -> bool:
         """Whether the current process was forked after this guard was created."""
-        # uWSGI forks in C and runs no hooks. The PID alone is not enough, because a descendant may reuse it.
-        pid = (_pid_cache is not None and _pid_cache[0]) or _read_pid()
-        return pid != self._pid or _forks != self._forks_at_creation
+        return process_identity[0] != self._identity
 
     def check(self, what: str) -> None:
         """Raise ForkedProcessError in a forked child. ``what`` names the guarded object in the message."""

@@ -10,7 +10,7 @@ each thread publishes its own change before it checks for the other thread's.
 
 An asynchronous exception in ``WakeupChain.wake_next`` can lose a lane and the next thread's wakeup. For that
 reason the main thread, which runs signal handlers and receives KeyboardInterrupt, never joins a chain. Lost
-lanes are also recovered: a pyraft thread calls ``WakeupChain.poll`` frequently, and each ``CallerSignal``
+lanes are also recovered: a pyraft thread calls ``WakeupChain.poll`` periodically, and each ``CallerSignal``
 occasionally checks for itself.
 """
 
@@ -128,7 +128,7 @@ class WakeupChain:
         self._widen(float("inf"))
 
     def poll(self, now: float) -> None:
-        """Reset the lanes if the chain has made no progress for a while. One thread calls this frequently."""
+        """Reset the lanes if the chain has made no progress for a while. One thread calls this periodically."""
         if self.moved != self._moved_at_poll or not self._is_busy():
             self._moved_at_poll, self._last_progress_at = self.moved, now
         elif now - self._last_progress_at >= _STALL_TIMEOUT:

@@ -6,8 +6,10 @@ notification, so that a backlog of commands never delays RPCs or timers.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
+from itertools import accumulate
 from typing import Any
 
 from ...errors import EnqueueTimeoutError, RaftError
@@ -29,10 +31,6 @@ This is a plain tuple because one is created for every command, and a tuple cost
 def futures_of(proposals: list[Proposal]) -> list[IndexFuture[Any]]:
     """Return the futures of ``proposals``."""
     return [proposal[3] for proposal in proposals]
-
-
-def _size_of(proposal: Proposal) -> int:
-    return len(proposal[1]) + len(proposal[2]) + _OVERHEAD_BYTES
 
 
 class ProposalQueue:
@@ -76,11 +74,8 @@ class ProposalQueue:
             EnqueueTimeoutError: If the queue stayed full. The command was not appended to any log.
             RaftError: If the queue is closed. The error is the one given to ``close``.
         """
-        if not self._try_put(proposal):
+        if not self.try_put(proposal):
             self._put_blocking(proposal, timeout)
-        # poke() checks this too, but checking here saves a call for most commands.
-        if not self.channel.is_marked:
-            self.channel.poke()
 
     def take(self, max_count: int, max_bytes: int) -> list[Proposal]:
         """Dequeue the oldest proposals, up to ``max_count`` and ``max_bytes`` but at least one if any are
@@ -118,12 +113,11 @@ class ProposalQueue:
             signal.set()
         return items
 
-    def _try_put(self, proposal: Proposal, not_full: Signal | None = None) -> bool:
+    def try_put(self, proposal: Proposal, not_full: Signal | None = None) -> bool:
         """Enqueue ``proposal`` if it fits, and return whether it did.
 
         If it does not fit, ``not_full`` is set after the next dequeue.
         """
-        # This is the hot path, so _size_of() is inlined.
         size = len(proposal[1]) + len(proposal[2]) + _OVERHEAD_BYTES
         with self._lock:
             # Do not call Python functions while holding the lock. A signal handler could run during the call
@@ -146,6 +140,9 @@ class ProposalQueue:
             raise closed()
         if not count & _SAMPLE_MASK:
             self._samples.append((number, self._runtime.measured()))
+        # poke() checks this too, but checking here saves a call for most commands.
+        if not self.channel.is_marked:
+            self.channel.poke()
         return True
 
     def _put_blocking(self, proposal: Proposal, timeout: float | None) -> None:
@@ -159,7 +156,7 @@ class ProposalQueue:
         deadline = None if timeout is None else self._runtime.now() + timeout
         while True:
             not_full = self._runtime.signal()
-            if self._try_put(proposal, not_full):
+            if self.try_put(proposal, not_full):
                 return
             self._report_full()
             remaining = None if deadline is None else deadline - self._runtime.now()
@@ -185,15 +182,12 @@ class ProposalQueue:
         self.channel.insist()
 
     def _take_prefix(self, max_count: int, max_bytes: int) -> list[Proposal]:
-        size = count = 0
-        for proposal in self._items:
-            proposal_size = _size_of(proposal)
-            if count and (count >= max_count or size + proposal_size > max_bytes):
-                break
-            size += proposal_size
-            count += 1
+        candidates = self._items[: max(max_count, 1)]
+        sizes = [len(data) + len(extensions) + _OVERHEAD_BYTES for _, data, extensions, _ in candidates]
+        totals = [0, *accumulate(sizes)]
+        count = max(bisect_right(totals, max_bytes) - 1, 1)
         taken, self._items = self._items[:count], self._items[count:]
-        self._bytes -= size
+        self._bytes -= totals[count]
         return taken
 
     def _find_oldest(self, first: int) -> None:

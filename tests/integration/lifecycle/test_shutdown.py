@@ -876,7 +876,7 @@ def test_command_put_while_queue_closes_is_rejected_or_returned(interrupted):
         return (put, close, check) if interrupted == "put" else (close, put, check)
 
     for function in (
-        (ProposalQueue.put, ProposalQueue._try_put) if interrupted == "put" else (ProposalQueue.close,)
+        (ProposalQueue.put, ProposalQueue.try_put) if interrupted == "put" else (ProposalQueue.close,)
     ):
         interrupted_at_each_line(function, make)
 

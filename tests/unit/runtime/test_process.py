@@ -112,7 +112,7 @@ import ctypes, os, sys
 from pyraft.runtime import process
 
 if sys.argv[1] == "uncached":
-    process._pid_cache = None
+    process.process_identity = process._UncachedIdentity()
 guard = process.ForkGuard()
 if not ctypes.PyDLL(None).fork():
     print(guard.is_child, process.ForkGuard().is_child, guard.is_child, flush=True)

@@ -427,7 +427,7 @@ def test_fork_guard_rejects_use_in_forked_child(monkeypatch):
     guard = ForkGuard()
     guard.check("server n1")
 
-    monkeypatch.setattr("pyraft.runtime.process._forks", 1_000_000)
+    monkeypatch.setattr("pyraft.runtime.process.process_identity", [0])
 
     with pytest.raises(ForkedProcessError, match="server n1"):
         guard.check("server n1")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import sys
 import threading
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -537,7 +539,6 @@ def test_application_main_thread_bypasses_wakeup_chain():
 @pytest.mark.parametrize("is_command", [True, False])
 def test_runtime_restores_lost_lanes(monkeypatch, is_command):
     monkeypatch.setattr("pyraft.runtime.wakeups._STALL_TIMEOUT", 0.0)
-    monkeypatch.setattr("pyraft.runtime.threads._POLL_INTERVAL", 0.0)
     runtime = ThreadRuntime()
     made = []
     in_thread(lambda: made.append(runtime.caller_signal(is_command)))()
@@ -558,3 +559,70 @@ def test_command_chain_has_one_lane_and_other_chain_has_many():
 
     assert len(runtime._command_chain._free) == 1
     assert len(runtime._chain._free) == WIDTH
+
+
+def wait_and_resolve(future, timeout=WAIT_TIMEOUT):
+    """Block on ``future`` until another thread resolves it, and return the signal that this thread slept on."""
+
+    def resolve():
+        eventually(lambda: is_asleep(caller), "the caller is asleep")
+        signal = future._signal
+        future.set_result("own")
+        return signal
+
+    caller = threading.get_ident()
+    resolved = in_thread(resolve)
+    assert future.result(timeout) == "own"
+    return resolved()
+
+
+def is_asleep(ident):
+    return sys._current_frames()[ident].f_code is CallerSignal._sleep.__code__
+
+
+def test_thread_reuses_its_signal_across_runtimes_and_chains():
+    def call():
+        first, second = ThreadRuntime(), ThreadRuntime()
+        signal = wait_and_resolve(ApplyFuture(first))
+        assert wait_and_resolve(RaftFuture(second), None) is signal
+        assert (first._command_chain.moved, second._chain.moved) == (1, 1)
+        return True
+
+    assert in_thread(call)()
+
+
+def test_future_whose_wait_timed_out_cannot_end_a_later_wait():
+    def call():
+        runtime = ThreadRuntime()
+        wait_and_resolve(ApplyFuture(runtime))
+        abandoned = ApplyFuture(runtime)
+        with pytest.raises(TimeoutError):
+            abandoned.result(0.001)
+        later = runtime.caller_signal(True)
+        abandoned.set_result("late")
+        return later.wait(0)
+
+    assert in_thread(call)() is False
+
+
+@pytest.mark.parametrize("timeout", [0.001, 0])
+@pytest.mark.parametrize("function", [RaftFuture._wait, CallerSignal.wait, CallerSignal._sleep])
+def test_completion_at_any_point_of_a_wait_leaves_no_wakeup_for_the_next(function, timeout):
+    def make():
+        runtime = ThreadRuntime()
+        runtime._main_ident = None  # any thread joins the chain
+        future, following = ApplyFuture(runtime), []
+
+        def run():
+            with suppress(TimeoutError):
+                future.result(timeout)
+            following.append(runtime.caller_signal(True))
+
+        def check():
+            assert future.done()
+            assert not following[0]._lock.acquire(False)
+            assert not following[0].wait(0)
+
+        return run, lambda: future.set_result(None), check
+
+    interrupted_at_each_line(function, make)
