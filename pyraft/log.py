@@ -137,8 +137,8 @@ def uvarint(value: int) -> bytes:
     return low + _cached_uvarint(value >> 21)
 
 
-_cached_uvarint = lru_cache(maxsize=256)(uvarint)
-"""A cached ``uvarint`` for values that repeat between entries, such as the term or a timestamp's seconds."""
+_cached_uvarint = lru_cache(maxsize=1024)(uvarint)
+"""A cached ``uvarint`` for values that repeat between entries, such as the term or a number's high bits."""
 
 
 def timestamp_field(appended_at: int) -> bytes:
@@ -146,12 +146,18 @@ def timestamp_field(appended_at: int) -> bytes:
     if appended_at == 0:
         return b""
     seconds, nanos = divmod(appended_at, 1_000_000_000)
-    inner = b""
-    if seconds:
-        inner += b"\x08" + _cached_uvarint(seconds & 0xFFFFFFFFFFFFFFFF)  # a negative int64 takes ten bytes
-    if nanos:
-        inner += b"\x10" + uvarint(nanos)
-    return b"\x32" + _cached_uvarint(len(inner)) + inner
+    encoded = uvarint(nanos) if nanos else b""
+    return _timestamp_start(seconds, len(encoded)) + encoded
+
+
+@lru_cache(maxsize=64)
+def _timestamp_start(seconds: int, nanos_size: int) -> bytes:
+    """Return the bytes of a timestamp field that precede the varint of its nanoseconds."""
+    # A negative int64 takes ten bytes.
+    inner = b"\x08" + uvarint(seconds & 0xFFFFFFFFFFFFFFFF) if seconds else b""
+    if nanos_size:
+        inner += b"\x10"
+    return b"\x32" + uvarint(len(inner) + nanos_size) + inner
 
 
 def encode_log(log: Log) -> bytes:
@@ -194,7 +200,7 @@ class EntryEncoder:
         """Use the timestamp ``appended_at`` for the following entries."""
         self._stamp = timestamp_field(appended_at)
 
-    def __call__(self, index: int, type: LogType, data: bytes, extensions: bytes) -> bytes:
+    def encode(self, index: int, type: LogType, data: bytes, extensions: bytes) -> bytes:
         """Encode an entry. The result is identical to that of ``encode_log``."""
         if type or not data or index < 128:
             return _encode(index, self._term, type, data, extensions, self._stamp)
@@ -210,6 +216,10 @@ class EntryEncoder:
             else self._stamp
         )
         return b"".join((_INDEX_LOW[index & 0x7F], self._high_bytes, self._before_data, data, after))
+
+    def __call__(self, index: int, type: LogType, data: bytes, extensions: bytes) -> bytes:
+        """Call ``encode``. Loops use that method, because calling an instance takes a detour through C."""
+        return self.encode(index, type, data, extensions)
 
 
 _INDEX_LOW = tuple(b"\x08" + bytes((low | 0x80,)) for low in range(128))

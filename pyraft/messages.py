@@ -152,11 +152,15 @@ def _fast_constructor(message_type: Callable[_P, _M]) -> Callable[_P, _M]:
     def freeze(draft: object) -> None:
         draft.__class__ = frozen
 
+    def freeze_request(draft: Any) -> None:
+        draft._cluster_id = b""  # Reading an empty slot raises and catches an exception.
+        draft.__class__ = frozen
+
     return make_dataclass(
         frozen.__name__,
         [(each.name, each.type, field(default=each.default)) for each in fields(frozen)],
         bases=frozen.__bases__,
-        namespace={"__post_init__": freeze},
+        namespace={"__post_init__": freeze_request if issubclass(frozen, _Request) else freeze},
         repr=False,
         eq=False,
         slots=True,

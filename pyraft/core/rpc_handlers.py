@@ -30,6 +30,7 @@ from ..messages import (
     RpcHeader,
     StandingRequest,
     StandingResponse,
+    _new_append_response,
 )
 from .context import NodeContext
 from .read_lease import (
@@ -368,7 +369,7 @@ def _append_reply(
     node: NodeContext, *, success: bool, no_retry_backoff: bool = False
 ) -> AppendEntriesResponse:
     state = node.state
-    return AppendEntriesResponse(
+    return _new_append_response(
         node.header,
         state.hard_state.term,
         state.log.last.index,

@@ -567,8 +567,8 @@ class FsmRunner:
                 now = self._runtime.measured()
                 self.pace.record(now - started_at, log.index - measured_index)
                 started_at, measured_index = now, log.index
-            if log is last:
-                self._record_outcomes(log)
+                if log is last:
+                    self._record_outcomes(log)
             self._applied_term = log.term
             self.applied_index = log.index
             if not log.index & 63:  # report progress every 64 entries, so that a long batch frees capacity

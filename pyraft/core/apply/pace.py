@@ -21,8 +21,12 @@ class Pace:
 
     def record(self, seconds: float, count: int) -> None:
         """Record that a batch of ``count`` entries, at least one, took ``seconds``."""
-        expected, span = count * self.entry_seconds, min(self.entries + count, _AVERAGED_ENTRIES)
-        weight = max(count / span, max(seconds, expected) / _AVERAGED_SECONDS)
-        self.entry_seconds += min(weight, 1.0) * (seconds - expected) / count
-        self.batch_seconds = seconds if count == 1 else min(self.batch_seconds, seconds)
+        expected, span = count * self.entry_seconds, self.entries + count
+        # Comparisons take a third of the time of min() and max().
+        by_count = count / (span if span < _AVERAGED_ENTRIES else _AVERAGED_ENTRIES)
+        by_time = (seconds if seconds > expected else expected) / _AVERAGED_SECONDS
+        weight = by_count if by_count > by_time else by_time
+        self.entry_seconds += (weight if weight < 1.0 else 1.0) * (seconds - expected) / count
+        if count == 1 or seconds < self.batch_seconds:
+            self.batch_seconds = seconds
         self.entries += count

@@ -201,12 +201,13 @@ class Appender:
         """Assign an index and term to each proposal, and encode it once for both the disk and the followers."""
         term = self._leadership.term
         now = self._node.runtime.wall_time_ns()
-        encode = self._encoder
-        encode.set_time(now)
+        self._encoder.set_time(now)
+        encode = self._encoder.encode
         logs: list[Log] = []
         futures: list[RaftFuture[Any] | None] = []
-        for index, proposal in enumerate(proposals, self._node.state.log.last.index + 1):
-            kind, data, extensions, future = proposal
+        index = self._node.state.log.last.index
+        for kind, data, extensions, future in proposals:
+            index += 1
             encoded = encode(index, kind, data, extensions)
             logs.append(Log(index, term, kind, data, extensions, now, encoded))
             future._index = index

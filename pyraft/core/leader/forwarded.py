@@ -58,7 +58,7 @@ class ForwardedCommands:
         The first entry may exceed ``max_bytes``.
         """
         node, term, now = self._node, self._term, self._node.runtime.wall_time_ns()
-        encode, limit = EntryEncoder(term, now), node.config.max_command_bytes
+        encode, limit = EntryEncoder(term, now).encode, node.config.max_command_bytes
         logs: list[Log] = []
         index = node.state.log.last.index + 1
         for request in list(self._waiting.values()):

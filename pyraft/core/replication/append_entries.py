@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from ...errors import LogNotFoundError, RaftError, TransportError
 from ...log import Log
-from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
+from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader, _new_append_request
 from ...runtime.threads import Inbox, Runtime
 from ...transport.base import check_sender
 from ..rules.election import LogPosition
@@ -23,7 +23,7 @@ from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, enco
 from ..state.events import ForeignLogFound, HigherTermSeen, PeerMatched, PeerResponded
 from ..state.leadership import PeerReplication
 from ..state.node_log import NodeLog
-from .flow_control import MAX_READ_BYTES, CatchUpThrottle, PipelineState, ReceivedResponse
+from .flow_control import MAX_READ_BYTES, CatchUpThrottle, PipelineState
 
 
 class RequestBuilder:
@@ -83,7 +83,7 @@ class RequestBuilder:
         # Cap the commit index at the last entry that this request verifies. A follower running another
         # implementation could otherwise commit stale entries of its own beyond that point.
         commit = min(commit, prev + len(logs))
-        request = AppendEntriesRequest(self._header, leadership.term, prev, prev_term, logs, commit, lineage)
+        request = _new_append_request(self._header, leadership.term, prev, prev_term, logs, commit, lineage)
         return self._reuse(request) if logs else request
 
     def build_staged(self, logs: Sequence[Log], before: LogPosition) -> AppendEntriesRequest:
@@ -92,9 +92,9 @@ class RequestBuilder:
         latest = leadership.latest_request
         if latest is not None and latest.entries is logs:
             return latest
-        commit = min(leadership.commit_index, before.index + len(logs))
+        commit = leadership.commit_index  # needs no cap, because ``logs`` are the end of the log
         lineage = self._entries.checksum.encode_at(before)
-        request = AppendEntriesRequest(
+        request = _new_append_request(
             self._header, leadership.term, before.index, before.term, logs, commit, lineage
         )
         leadership.latest_request = request
@@ -191,12 +191,17 @@ class ResponseHandler:
         self._entries = log
         self._to_main = to_main
         self._inbox = inbox
+        self._checked_header: RpcHeader | None = None
         self.defers_wakeup = False
 
     def on_response(self, stream: PipelineState, response: AppendEntriesResponse) -> None:
         """Match ``response`` to its request, and wake the replicator if it has to act on it."""
         try:
-            check_sender(self._replication.peer, response)
+            if (
+                response.header is not self._checked_header
+            ):  # The built-in codecs return the same object each time.
+                check_sender(self._replication.peer, response)
+                self._checked_header = response.header
             sent = stream.outstanding.popleft()
         except TransportError as error:
             self._inbox.put(PipelineFailed(stream, error, response))
@@ -209,7 +214,7 @@ class ResponseHandler:
         self._replication.in_flight = len(stream.outstanding)
         now = self._runtime.now()
         is_routine = self.report(sent.request, response, sent.at, now)
-        stream.responses.append(ReceivedResponse(sent, response, now, is_routine))
+        stream.responses.append((sent.request, now, None if is_routine else response))
         if not self.defers_wakeup or not is_routine:
             self._inbox.put(ResponseReady())
 
@@ -227,7 +232,7 @@ class ResponseHandler:
         """
         replication = self._replication
         term = replication.leadership.term
-        if response.foreign or self.is_foreign_log(response):
+        if response.foreign or (not response.success and self.is_foreign_log(response)):
             self._to_main(ForeignLogFound(replication, response.header.addr))
         elif response.term > term:
             self._to_main(HigherTermSeen(replication, response.term))

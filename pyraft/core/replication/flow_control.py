@@ -58,11 +58,8 @@ class SentRequest(NamedTuple):
     size: int  # total size of its entries, in bytes
 
 
-class ReceivedResponse(NamedTuple):
-    sent: SentRequest
-    response: AppendEntriesResponse
-    at: float
-    is_routine: bool  # whether it is a plain acknowledgment in the current term
+ReceivedResponse = tuple[AppendEntriesRequest, float, AppendEntriesResponse | None]
+"""A request, when its response arrived, and that response unless it is a plain acknowledgment in this term."""
 
 
 class PipelineState:
@@ -108,14 +105,15 @@ class SendWindow:
         self._replication.in_flight = len(stream.outstanding)
         self._bytes += size
 
-    def remove(self, received: ReceivedResponse) -> None:
+    def remove(self, received_at: float) -> None:
         """Remove the oldest request from the window now that its response is being processed."""
         if self.slowness > 1:
-            self._decay_slowness(received.at)
-        if received.sent.size:
-            self._service_s = self._busy_for(received.at)
-        self._bytes -= self.in_flight.popleft().size
-        self.last_response_at = received.at
+            self._decay_slowness(received_at)
+        if size := self.in_flight[0].size:
+            self._service_s = self._busy_for(received_at)
+            self._bytes -= size
+        self.in_flight.popleft()
+        self.last_response_at = received_at
 
     def clear(self) -> None:
         """Discard all requests in flight, because their responses no longer matter."""

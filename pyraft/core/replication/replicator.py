@@ -322,7 +322,8 @@ class Replicator:
         if stream is None or stream.pipeline is None or self._has_reconnected:
             return False
         while stream.responses:
-            if not stream.responses[0].is_routine:
+            _, _, rejection = stream.responses[0]
+            if rejection is not None:
                 return False
             self._on_response(stream.responses.popleft())
         if self._progress.next != prev + 1 or not self._window.may_send_inline(count):
@@ -339,12 +340,10 @@ class Replicator:
     def _process_responses(self, until: float = inf) -> None:
         """Process the responses that arrived at or before ``until``."""
         stream = self._stream
-        while (
-            stream is not None
-            and stream is self._stream
-            and stream.responses
-            and stream.responses[0].at <= until
-        ):
+        while stream is not None and stream is self._stream and stream.responses:
+            _, received_at, _ = stream.responses[0]
+            if received_at > until:
+                return
             self._on_response(stream.responses.popleft())
 
     def _on_pipeline_failed(self, event: PipelineFailed) -> None:
@@ -466,12 +465,13 @@ class Replicator:
         return None
 
     def _on_response(self, received: ReceivedResponse) -> None:
-        self._window.remove(received)
-        if received.is_routine:
+        request, received_at, rejection = received
+        self._window.remove(received_at)
+        if rejection is None:
             self._backoff.on_entries_accepted()
-            self._progress.on_accepted(received.sent.request)
+            self._progress.on_accepted(request)
         else:
-            self._on_rejected(received.sent.request, received.response)
+            self._on_rejected(request, rejection)
             self._back_to_probing()
 
     def _back_to_probing(self) -> None:

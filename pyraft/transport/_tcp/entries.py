@@ -121,7 +121,7 @@ def unpack_commands(
     logs: list[Log] = []
     after = _BEFORE_TERM + pack(term) + _AFTER_TERM
     position, end = 0, len(block)
-    head, appended_at, encode = b"", 0, EntryEncoder(term, 0)
+    head, appended_at, encode = b"", 0, EntryEncoder(term, 0).encode
     between, extensions, index_size = b"", b"", 0
     while len(logs) < max_entries:
         if not head or not block.startswith(head, position):
@@ -129,7 +129,7 @@ def unpack_commands(
             if not head:
                 break
             appended_at = unpack_time(head[len(_BEFORE_TIME_15) :][:_TIME_BYTES])
-            encode = EntryEncoder(term, appended_at)
+            encode = EntryEncoder(term, appended_at).encode
         start, length = _data_at(block, position + len(head))
         stop = start + length
         if not between or not block.startswith(between, stop):

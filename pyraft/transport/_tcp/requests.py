@@ -346,7 +346,7 @@ def decode_entries(entries: Sequence[Fields | Log]) -> list[Log]:
     """
     logs = []
     common: tuple[int, int] | None = None
-    encode: EntryEncoder
+    encoder: EntryEncoder
     for fields in entries:
         if isinstance(fields, Log):
             logs.append(fields)
@@ -361,7 +361,7 @@ def decode_entries(entries: Sequence[Fields | Log]) -> list[Log]:
             )
         if common != (term, appended_at):
             common = (term, appended_at)
-            encode = EntryEncoder(term, appended_at)
-        encoded = encode(index, kind, data, extensions)
+            encoder = EntryEncoder(term, appended_at)
+        encoded = encoder.encode(index, kind, data, extensions)
         logs.append(Log(index, term, kind, data, extensions, appended_at, encoded))
     return logs

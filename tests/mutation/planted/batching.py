@@ -138,8 +138,8 @@ BATCH_DELAY = Suite(
         (
             "all-signals-share-one-chain",
             "runtime/threads.py",
-            "        return CallerSignal(self._command_chain if is_command else self._chain)\n",
-            "        return CallerSignal(self._command_chain)\n",
+            "        chain = self._command_chain if is_command else self._chain\n",
+            "        chain = self._command_chain\n",
         ),
         (
             "chains-never-polled",

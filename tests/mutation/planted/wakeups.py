@@ -45,21 +45,36 @@ WAKEUP_CHAIN = Suite(
         (
             "stall-ignored-once-set",
             "runtime/threads.py",
-            ("            if self._is_set:\n                return self._chain.moved == moved\n"),
+            (
+                "            if self._is_set:\n                return remaining > 0.0 and self._chain.moved == moved\n"
+            ),
             "",
         ),
         (
             "signal-timeout-always-reports-stall",
             "runtime/threads.py",
-            "return self._chain.moved == moved\n",
+            "return remaining > 0.0 and self._chain.moved == moved\n",
             "return True\n",
         ),
         (
             "wait-ends-after-first-interval",
             "runtime/threads.py",
-            (" or is_last:\n                return False\n"),
-            (":\n                return False\n            if is_last: return True\n"),
+            "remaining -= interval",
+            "remaining = 0.0",
         ),
+        (
+            "signal-reused-without-its-wakeup",
+            "futures.py",
+            "signal._is_reusable = signal._is_woken",
+            "signal._is_reusable = True",
+        ),
+        (
+            "signal-reused-after-a-timeout",
+            "runtime/threads.py",
+            "signal._is_reusable = signal._is_set = False",
+            "signal._is_set = False",
+        ),
+        ("reused-signal-keeps-its-chain", "runtime/threads.py", "            signal._chain = chain\n", ""),
         (
             "interrupt-leaks-lane",
             "runtime/threads.py",

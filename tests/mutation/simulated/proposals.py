@@ -135,7 +135,7 @@ MUTANTS = [
     Mutant(
         "dequeued-proposal-bytes-leak",
         "core/state/proposals.py",
-        "        self._bytes -= size\n        return taken\n",
+        "        self._bytes -= totals[count]\n        return taken\n",
         "        return taken\n",
         "the byte counter leaks whenever the leader takes only part of the proposal queue",
     ),
@@ -167,8 +167,8 @@ MUTANTS = [
     Mutant(
         "oversized-command-blocks-queue",
         "core/state/proposals.py",
-        "if count and (count >= max_count or size + proposal_size > max_bytes):",
-        "if count >= max_count or size + proposal_size > max_bytes:",
+        "max(bisect_right(totals, max_bytes) - 1, 1)",
+        "bisect_right(totals, max_bytes) - 1",
         "a command above max_append_bytes is never dequeued, and blocks all later commands",
     ),
     Mutant(

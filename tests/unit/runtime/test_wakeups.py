@@ -588,7 +588,7 @@ def test_thread_reuses_its_signal_across_runtimes_and_chains():
         assert (first._command_chain.moved, second._chain.moved) == (1, 1)
         return True
 
-    assert in_thread(call)()
+    assert in_thread(call)() is True
 
 
 def test_future_whose_wait_timed_out_cannot_end_a_later_wait():

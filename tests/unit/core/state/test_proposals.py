@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft.core.state.events import ProposalsWaiting
-from pyraft.core.state.proposals import ProposalQueue, _size_of
+from pyraft.core.state.proposals import _OVERHEAD_BYTES, ProposalQueue
 from pyraft.errors import EnqueueTimeoutError, NotLeaderError
 from pyraft.futures import ApplyFuture
 from pyraft.log import LogType
@@ -16,7 +16,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()
-OVERHEAD = _size_of((LogType.COMMAND, b"", b"", None))
+OVERHEAD = _OVERHEAD_BYTES
 
 
 def not_leader():
