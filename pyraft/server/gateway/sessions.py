@@ -159,16 +159,20 @@ class SessionHandler:
             DirectCalls(raft, sessions, self.versions, runtime) if is_machine(sessions.fsm) else None
         )
         self._expiry = SessionExpiry(
-            raft, sessions, runtime, self._on_tick, self.ages, self.versions.migrations.poll, self.admission
+            raft, sessions, runtime, self._on_tick, self.ages, self._poll, self.admission
         )
         self._index = index
         self._lock = runtime.lock()
         self._in_flight: dict[int, tuple[int, int]] = {}
 
-    def _on_tick(self, is_leader: bool) -> None:
-        self.versions.tick(is_leader)
+    def _poll(self) -> bool:
+        """Do the work that cannot wait for a migration attempt, and return whether one pauses the rest."""
         if self.direct_calls is not None:
             self.direct_calls.tick()
+        return self.versions.migrations.poll()
+
+    def _on_tick(self, is_leader: bool) -> None:
+        self.versions.tick(is_leader)
         if self._backoff is not None:
             self._backoff.tick(is_leader)
         if self.ages is not None:

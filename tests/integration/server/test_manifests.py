@@ -15,6 +15,7 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, NotAppliedError, Replicated, Sessions, command
 from pyraft.log import Log
 from pyraft.raft import RaftInternals
+from pyraft.server.gateway.migrations import Migrations
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
 from pyraft.store.dispatch import class_versions, differences, try_migration
 from pyraft.store.replicated import UpdateNeededError
@@ -373,9 +374,12 @@ def test_replay_into_a_renamed_attribute_is_saved_only_once_all_members_have_it(
         assert b"purchases" in snapshot_of(sim)
 
 
-@pytest.mark.parametrize("timeout", [0, 1, 7])
-def test_forwarded_call_times_out_during_the_check_and_is_never_applied(timeout):
+@pytest.mark.parametrize(("timeout", "is_migrating"), [(0, False), (1, False), (7, False), (1, True)])
+def test_forwarded_call_times_out_during_the_check_and_is_never_applied(timeout, is_migrating, monkeypatch):
+    pauses, poll = [], Migrations.poll
+    monkeypatch.setattr(Migrations, "poll", lambda self: poll(self) or any(pauses))
     with deployed(Old, New, New, New) as sim:
+        pauses.append(is_migrating)
         server = followers(sim)[0]
         sim.cluster.partition([server])
         first, *expired, last = (
@@ -390,6 +394,7 @@ def test_forwarded_call_times_out_during_the_check_and_is_never_applied(timeout)
         sim.cluster.run(timeout + 0.3)
 
         assert all(call.done() and isinstance(call.exception(), NotAppliedError) for call in expired)
+        pauses.clear()
         sim.cluster.heal()
         assert (sim.wait(first), sim.wait(last)) == (1, 2)
 
