@@ -32,7 +32,7 @@ from ..output import print_json, print_out, printable
 from ..serve import create_fsm
 from .code_check import CodeReport, check_code, check_code_on_backup, diverted_warnings
 from .stores import given_flags, open_for_reading, open_snapshots
-from .views import SnapshotView
+from .views import SnapshotView, StoreView
 
 
 class _Verdict(NamedTuple):
@@ -198,6 +198,10 @@ def _report_intact(state: StoppedServer, state_index: int | None) -> None:
         f"Its last entry is {state.end.index} of term {state.end.term}, and its stored commit index is "
         f"{store.get_commit_index()}."
     )
+    if isinstance(store, StoreView) and not store.get_commit_index():
+        print_out(
+            "That does not indicate a loss, because a custom log store need not store the commit index."
+        )
 
 
 def _describe_state(index: int | None, checkpoint: SnapshotMeta | None) -> str:

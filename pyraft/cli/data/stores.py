@@ -27,6 +27,7 @@ from ...logstore.offline import StoppedStore
 from ...snapshots import FileSnapshotStore, InmemSnapshotStore
 from ...snapshots.base import SnapshotStore
 from ...snapshots.file_store import FOLDER
+from ..output import print_out, printable
 from .factories import create_part, import_factory
 from .views import SnapshotView, StoreView, store_errors
 
@@ -140,10 +141,17 @@ def _create(options: Namespace, name: str, opened: ExitStack) -> Any:
     # Append, so that a file in the working directory cannot hide a module that the command imports later.
     sys.path.append(os.getcwd())
     text, kind = getattr(options, name), STORES[name]
+    location = _location(options, name)
+    existed = os.path.lexists(location)
     with redirect_stdout(sys.stderr):  # Whatever the application prints must not mix with the report.
-        store = create_part(
-            flag(name), text, import_factory(flag(name), text), _location(options, name), opened
-        )
+        store = create_part(flag(name), text, import_factory(flag(name), text), location, opened)
+        if not existed and os.path.lexists(location):  # Only the application knows what it has put there.
+            print_out(
+                printable(
+                    f"warning: {flag(name)} {text} has created {location}, which did not exist. If the server "
+                    "does not keep that store there, delete it and correct or omit the option"
+                )
+            )
     if not isinstance(store, kind):
         raise ConfigError(f"{flag(name)} {text} must create a {kind.__name__}, got {type(store).__name__}")
     return store

@@ -155,6 +155,19 @@ def test_wrong_or_empty_store(tmp_path, capsys):
     assert contents(tmp_path) == before
 
 
+def test_file_that_a_wrong_factory_creates_is_named(tmp_path, capsys):
+    folder = stopped(tmp_path / "n1", LOG)
+    error = pyraft(capsys, "check", folder, *flags([*LOG, "stable_store"]), code=2).err
+    assert f"has created {folder / 'stable_store'}," in error
+    assert error.count("has created") == 1
+
+
+@pytest.mark.parametrize("names", [LOG, ["stable_store"]], ids="+".join)
+def test_store_without_a_commit_index_is_explained(names, tmp_path, capsys):
+    out = pyraft(capsys, "check", stopped(tmp_path / "n1", names), *flags(names)).out
+    assert ("commit index is 0." in out, "need not store" in out) == (names == LOG,) * 2
+
+
 def empty_log(path):
     return InmemStore()
 
