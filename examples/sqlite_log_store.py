@@ -1,11 +1,13 @@
 """A log store and stable store on sqlite3, with only the required methods."""
 
+import ctypes
 import os
 import sqlite3
 import threading
+from contextlib import contextmanager
 from pathlib import Path
 
-from pyraft import Log, LogNotFoundError, LogStore, LogType, StableStore
+from pyraft import ForkedProcessError, Log, LogNotFoundError, LogStore, LogType, StableStore
 
 SETUP = """
 PRAGMA locking_mode = EXCLUSIVE;  -- Two servers on one file would overwrite each other's log and vote.
@@ -43,9 +45,20 @@ class SqliteLogStore(LogStore, StableStore):
         self._db = sqlite3.connect(path, check_same_thread=False)
         self._db.executescript(SETUP)
         make_durable(path)  # Only now does the lock keep other processes from writing.
+        # If a forked child closed the connection, it would delete the write-ahead log that the parent still
+        # commits to. This extra reference keeps the garbage collector from doing that when the child exits.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._db))
+        self._pid = os.getpid()
+
+    @contextmanager
+    def _transaction(self):
+        if os.getpid() != self._pid:
+            raise ForkedProcessError("the store belongs to the parent process. Open it after the fork")
+        with self._lock, self._db:  # The transaction commits at the end of the block.
+            yield
 
     def _execute(self, sql, *parameters):
-        with self._lock, self._db:  # One transaction, which commits at the end of the block.
+        with self._transaction():
             return self._db.execute(sql, parameters).fetchone()
 
     def first_index(self):
@@ -63,7 +76,7 @@ class SqliteLogStore(LogStore, StableStore):
 
     def store_logs(self, logs):
         rows = [(e.index, e.term, e.type, e.data, e.extensions, e.appended_at) for e in logs]
-        with self._lock, self._db:
+        with self._transaction():
             self._db.executemany("REPLACE INTO log VALUES (?, ?, ?, ?, ?, ?)", rows)
 
     def delete_range(self, first, last):
@@ -77,5 +90,6 @@ class SqliteLogStore(LogStore, StableStore):
         return None if row is None else row[0]
 
     def close(self):
-        with self._lock:
-            self._db.close()
+        if os.getpid() == self._pid:
+            with self._lock:
+                self._db.close()

@@ -196,7 +196,11 @@ class LogStore(ABC):
         """
 
     def close(self) -> None:  # noqa: B027  (optional to override)
-        """Release the store's files and memory. Idempotent."""
+        """Release the store's files and memory. Idempotent.
+
+        In a forked child, neither this method nor garbage collection may change the files, which the parent
+        still uses.
+        """
 
 
 class StableStore(ABC):
