@@ -448,9 +448,10 @@ class Raft(Generic[_FSM_co]):
 
         Args:
             cmd: The command. pyraft does not interpret it, and it may be empty.
-            timeout: Seconds to wait for space if the proposal queue is full. It does not limit the time to
-                commit; use ``result(timeout)`` for that. The call never waits on a pyraft thread or on a
-                thread that runs an asyncio event loop. With ``forward``, the timeout covers the whole operation,
+            timeout: Seconds to wait for space if the proposal queue is full. Without ``forward``, it does not
+                limit the time to commit; use ``result(timeout)`` for that. The call never waits on a pyraft
+                thread or on a thread that runs an asyncio event loop.
+                With ``forward``, the timeout covers the whole operation,
                 so 0 always fails, and None fails only once this server has known no leader for 30 seconds.
             forward: Whether to send the command to the leader, whichever member that is. It waits out elections
                 and leadership transfers, and is sent again only if it was certainly not applied. The forwarded
