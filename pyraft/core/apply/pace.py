@@ -22,7 +22,7 @@ class Pace:
     def record(self, seconds: float, count: int) -> None:
         """Record that a batch of ``count`` entries, at least one, took ``seconds``."""
         expected, span = count * self.entry_seconds, self.entries + count
-        # Comparisons take a third of the time of min() and max().
+        # This runs before a caller is woken, and comparisons are cheaper than min() and max().
         by_count = count / (span if span < _AVERAGED_ENTRIES else _AVERAGED_ENTRIES)
         by_time = (seconds if seconds > expected else expected) / _AVERAGED_SECONDS
         weight = by_count if by_count > by_time else by_time

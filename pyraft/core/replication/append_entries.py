@@ -197,9 +197,8 @@ class ResponseHandler:
     def on_response(self, stream: PipelineState, response: AppendEntriesResponse) -> None:
         """Match ``response`` to its request, and wake the replicator if it has to act on it."""
         try:
-            if (
-                response.header is not self._checked_header
-            ):  # The built-in codecs return the same object each time.
+            # The built-in codecs return the same header object each time.
+            if response.header is not self._checked_header:
                 check_sender(self._replication.peer, response)
                 self._checked_header = response.header
             sent = stream.outstanding.popleft()
