@@ -39,7 +39,7 @@ class Terminal:
             )
 
     def lines(self):
-        return self.printed.read_text(encoding="utf-8").splitlines()
+        return self.printed.read_text(encoding="utf-8").split("\n")[:-1]  # The last line may be incomplete.
 
     def enter(self, number):
         """Enter ``number`` and return the line printed in response."""

@@ -959,13 +959,13 @@ def test_notification_at_any_point_of_wait_ends_the_wait():
 @patches_core
 def test_apply_that_passed_role_check_before_shutdown_is_rejected():
     raft = start_single_server()
-    put = raft._proposals.put
+    put = raft._proposals.try_put
 
-    def late(proposal, timeout):
+    def late(proposal):
         raft.shutdown().result(timeout=WAIT_TIMEOUT)
-        put(proposal, timeout)
+        return put(proposal)
 
-    raft._proposals.put = late
+    raft._proposals.try_put = late
     error = raft.apply(b"x").exception(timeout=0)
     assert type(error) is RaftShutdownError
     assert error.outcome_unknown is False
@@ -975,14 +975,14 @@ def test_apply_that_passed_role_check_before_shutdown_is_rejected():
 def test_apply_that_passed_role_check_before_step_down_is_rejected():
     with Cluster() as cluster:
         leader = cluster.start().leader()
-        put = leader.raft._proposals.put
+        put = leader.raft._proposals.try_put
 
-        def late(proposal, timeout):
+        def late(proposal):
             cluster.cut_off(leader.id)
             eventually(lambda: leader.raft.state is not RaftState.LEADER, "the leader stepped down")
-            put(proposal, timeout)
+            return put(proposal)
 
-        leader.raft._proposals.put = late
+        leader.raft._proposals.try_put = late
         error = leader.raft.apply(b"x").exception(timeout=WAIT_TIMEOUT)
         assert type(error) is NotLeaderError
 
