@@ -455,12 +455,16 @@ def cluster(tmp_path) -> Iterator[Cluster]:
 def wipe_follower(cluster: Cluster) -> Member:
     """Stop and wipe a follower, and let the other members compact their logs."""
     cluster.write(3)
+    cluster.check_nothing_lost()
     member = cluster.followers(cluster.leader())[0]
     cluster.stop(member.id)
     cluster.wipe(member.id)
     cluster.write(3)
     for other in cluster.followers(member):
         wait_until_compacted(other.raft)
+        # A member that lagged during these writes needed a snapshot, which the test must not reuse or count.
+        eventually(lambda id=other.id: not snapshots_in(cluster.directory(id)), "no snapshot is left")
+        other.fsm.calls.clear()
     return member
 
 
