@@ -717,6 +717,7 @@ def _add_offline(commands: Any) -> None:
                 help=f"class or function that opens the server's custom {kind} store; it is called with the "
                 f"path DIR/{kind}_store",
             )
+    log._option_string_actions["--snapshot-store"].help = "ignored, because this command reads no snapshots"
     # This abbreviation predates --log-store.
     log._option_string_actions["--l"] = log._option_string_actions["--last"]
 

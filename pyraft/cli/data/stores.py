@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
 from typing import Any
 
-from ...errors import ConfigError
+from ...errors import ConfigError, StorageError
 from ...logstore import LMDBStore
 from ...logstore._custom import LOG_FOLDER, GuardedLog, expects_entries, recorded_owner
 from ...logstore._lmdb.directory import (
@@ -140,21 +140,36 @@ def _open_custom(
 def _create(options: Namespace, name: str, opened: ExitStack) -> Any:
     # Append, so that a file in the working directory cannot hide a module that the command imports later.
     sys.path.append(os.getcwd())
-    text, kind = getattr(options, name), STORES[name]
+    text = getattr(options, name)
     location = _location(options, name)
     existed = os.path.lexists(location)
     with redirect_stdout(sys.stderr):  # Whatever the application prints must not mix with the report.
-        store = create_part(flag(name), text, import_factory(flag(name), text), location, opened)
+        factory = import_factory(flag(name), text)
+        if isinstance(factory, type) and issubclass(factory, tuple(STORES.values())):
+            _check_kind(name, text, factory)  # Another kind of store would create its files among this one's.
+        try:
+            store = create_part(flag(name), text, factory, location, opened)
+        except StorageError:  # It passes unchanged, because its class decides the exit code.
+            _warn(name, text, f"cannot open {location}. First check that the server uses this factory")
+            raise
         if not existed and os.path.lexists(location):  # Only the application knows what it has put there.
-            print_out(
-                printable(
-                    f"warning: {flag(name)} {text} has created {location}, which did not exist. If the server "
-                    "does not keep that store there, delete it and correct or omit the option"
-                )
+            _warn(
+                name,
+                text,
+                f"has created {location}, which did not exist. If the server does not keep that store there, "
+                "delete it and correct or omit the option",
             )
-    if not isinstance(store, kind):
-        raise ConfigError(f"{flag(name)} {text} must create a {kind.__name__}, got {type(store).__name__}")
+    _check_kind(name, text, store.__class__)
     return store
+
+
+def _check_kind(name: str, factory: str, found: type) -> None:
+    if not issubclass(found, kind := STORES[name]):
+        raise ConfigError(f"{flag(name)} {factory} must create a {kind.__name__}, got {found.__name__}")
+
+
+def _warn(name: str, factory: str, problem: str) -> None:
+    print_out(printable(f"warning: {flag(name)} {factory} {problem}"))
 
 
 def _location(options: Namespace, name: str) -> str:

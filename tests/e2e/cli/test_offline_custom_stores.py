@@ -11,6 +11,7 @@ import pytest
 
 from examples.sqlite_log_store import SqliteLogStore
 from pyraft import Raft, Store
+from pyraft.errors import CorruptStoreError
 from pyraft.logstore import InmemStore
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.store import commands
@@ -153,6 +154,28 @@ def test_wrong_or_empty_store(tmp_path, capsys):
                 error = pyraft(capsys, *command, folder, *flags(KINDS), flag(name), factory, code=2).err
                 assert text in error and flag(name) in error
     assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_class_of_another_kind_of_store_is_not_called(name, tmp_path, capsys):
+    folder = stopped(tmp_path / "n1", KINDS)
+    before = contents(tmp_path)
+    wrong = "pyraft.logstore:LMDBStore" if name == "snapshot_store" else "pyraft.snapshots:FileSnapshotStore"
+    error = pyraft(capsys, "check", folder, *flags(KINDS), flag(name), wrong, code=2).err
+    assert f"{flag(name)} {wrong} must create" in error
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
+@pytest.mark.parametrize("factory, code", [("pyraft.logstore:LMDBStore", 1), (f"{__name__}:corrupt_log", 5)])
+def test_factory_that_cannot_open_the_store_is_named(command, factory, code, tmp_path, capsys):
+    folder = stopped(tmp_path / "n1", LOG)
+    error = pyraft(capsys, *command, folder, "--log-store", factory, code=code).err
+    assert f"--log-store {factory} cannot open" in error
+
+
+def corrupt_log(path):
+    raise CorruptStoreError("unknown file header")
 
 
 def test_file_that_a_wrong_factory_creates_is_named(tmp_path, capsys):
