@@ -355,7 +355,8 @@ UNSUPPORTED_ASSIGNMENT = StableText(
     "{} is to be {}, which no snapshot keeps: use None, bool, int, float, str, bytes, list, dict, tuple and set",
     "cannot set {} to a value of type {}, which cannot be stored in a snapshot. Use None, bool, int, float, "
     "str, bytes, list, dict, tuple or set. If it is a domain type such as a dataclass, an enum or Decimal, list "
-    "it in the class statement: types=[...]",
+    "it in the class statement: types=[...]. If the class already has data, do that in a new class version, "
+    "because this command must still fail when the log is replayed",
 )
 UNSTORABLE_ATTRIBUTE = StableText(
     "the attribute {} cannot be kept: {}", "cannot store the attribute {} in a snapshot: {}"

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from pyraft import ConfigError, Log, Replicated, command, query
+from pyraft import CommandFailedError, ConfigError, Log, Replicated, command, query
 from pyraft.server import Server
 from pyraft.store import encode_call
 from pyraft.store.replicated import UpdateNeededError
@@ -162,3 +162,23 @@ def test_existing_directory_opens_after_the_declaration_and_after_a_rollback(war
             server.raft.snapshot().result(WAIT_TIMEOUT)
             client.call(cls.place, 2).result()
         assert shop.orders == [new_order(1), new_order(2)] * (restarts + 1)
+
+
+def test_failed_assignment_stays_failed_after_following_its_advice(tmp_path):
+    old = define_shop()
+
+    class ShopV2(old, version=2, previous=old, types=[Order]):
+        def migrate(self, old):
+            pass
+
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    options = {"id": "n1", "address": address, "clients": "127.0.0.1:0", "bootstrap": {"n1": address}}
+    with Server(tmp_path, fsm=old(), config=config(0.2), **options) as server:
+        for units in 1, 2:
+            server.client().call(old.place, units).result()
+        with pytest.raises(CommandFailedError, match="in a new class version"):
+            server.client().call(old.pop).result()
+    shop = ShopV2()
+    with Server(tmp_path, fsm=shop, config=config(0.2), **options) as server:
+        server.client().call(ShopV2.pop).result()
+    assert (shop.orders, shop.last) == ([new_order(1)], Order(Line(2)))

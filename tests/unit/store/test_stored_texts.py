@@ -69,7 +69,8 @@ def stored_result(fsm, method):
             f"Failing.value is to be range, which no snapshot keeps: use {TYPES} and set",
             "cannot set Failing.value to a value of type range, which cannot be stored in a snapshot. "
             f"Use {TYPES} or set. If it is a domain type such as a dataclass, an enum or Decimal, list it in the "
-            "class statement: types=[...]",
+            "class statement: types=[...]. If the class already has data, do that in a new class version, "
+            "because this command must still fail when the log is replayed",
         ),
         (
             Failing,
