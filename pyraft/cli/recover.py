@@ -266,8 +266,9 @@ def _print_next_steps(id: str, members: Configuration, state: StoppedServer, use
     if others and not uses_store:
         ids = printable(", ".join(server.id for server in others))
         print_out(
-            f"Step 4. Start {ids} with empty directories and stores, without bootstrap=, and call add_voter for each "
-            f"on {printable(id)}. With pyraft serve, pass --join {printable(address)} instead of --members"
+            f"Step 4. Start {ids} with empty directories and stores, and with joining=True instead of "
+            f"bootstrap=. Then call add_voter for each on {printable(id)}. With pyraft serve, pass --join "
+            f"{printable(address)} instead of --members"
         )
     elif others:
         from .._advice import shell_word  # Import late: it is slow to load and needed only here.
