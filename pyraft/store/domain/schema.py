@@ -182,10 +182,13 @@ class Schema:
         if undeclared:
             _log.warning(
                 "%s does not declare %s, which pyraft found only in the code of its methods. After a change to that "
-                "code, stored values may be unreadable, and exceptions may lose their class. To prevent that, %s",
+                "code, stored values may be unreadable, and exceptions may lose their class. To prevent that, %s. "
+                "This concerns class version %d, in the module %s",
                 self.cls.__name__,
                 ", ".join(sorted(f"{kind.__module__}.{default_name(kind)}" for kind in undeclared)),
                 self.types.declaration_advice(sorted(map(default_name, undeclared))),
+                self.version,
+                self.cls.__module__,
             )
 
     def _find_types(self, ignored: tuple[str, ...], search: _Search = referenced_classes) -> TypeTable:

@@ -117,7 +117,8 @@ def test_previous_class_and_migration_are_reported(warnings_of):
             self.statuses = [Status.OPEN for order in old.orders if isinstance(order, old_cart)]
 
     first, second = warnings_of(ShopV2)
-    assert first.startswith("Shop does not declare")
+    assert first.startswith("Shop does not declare") and "class version 1," in first
+    assert second.endswith(f"class version 2, in the module {__name__}")
     assert "types=[Status] to the class statement of ShopV2" in second
 
 
