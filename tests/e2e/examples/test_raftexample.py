@@ -47,6 +47,19 @@ class Cluster:
         with self.running.pop(id) as process:
             process.kill()
 
+    def fail_over(self, id, value):
+        """Kill a member that may be the leader, and wait until the others read ``value`` from /my-key again.
+
+        A write that is forwarded before they notice the loss has an unknown outcome.
+        """
+
+        def all_serve():
+            return all(self.has(other, "/my-key", value) for other in self.running)
+
+        eventually(all_serve, "every member has caught up")
+        self.kill(id)
+        eventually(all_serve, "the other members have a leader")
+
     def stop(self):
         """Terminate all members and return their exit codes and their combined standard error."""
         for process in self.running.values():
@@ -107,7 +120,7 @@ def test_readme_walkthrough(cluster):
     assert cluster.send(2, "PUT", "/bytes?async=1", ALL_BYTES) == (204, b"")
     eventually(lambda: cluster.has(3, "/bytes", ALL_BYTES), "the async write is applied")
 
-    cluster.kill(2)  # possibly the leader
+    cluster.fail_over(2, b"foo")
     cluster.curl("curl -L http://127.0.0.1:12380/my-key -XPUT -d bar")
     assert cluster.curl("curl -L http://127.0.0.1:32380/my-key") == "bar"
     cluster.start(2)
@@ -136,7 +149,7 @@ def test_leader_can_be_removed(cluster):
     for id in (1, 2, 3):
         assert cluster.running[id].stdout.readline().startswith(f"member {id} serves")
     assert cluster.send(1, "PUT", "/my-key", b"hi")[0] == 204
-    cluster.kill(3)
+    cluster.fail_over(3, b"hi")
     assert cluster.send(1, "PUT", "/my-key", b"hello")[0] == 204  # the leader is now 1 or 2
     cluster.start(3)
     eventually(lambda: cluster.has(3, "/my-key", b"hello"), "member 3 catches up")

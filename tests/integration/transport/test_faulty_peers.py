@@ -69,6 +69,7 @@ def test_quorum_keeps_working_and_logs_the_faulty_peer(kind, caplog):
             cluster.members["n3"] = Member("n3", address)
             cluster.start("n1", "n2")
             leader = cluster.leader(among=["n1", "n2"])
+            cluster.write(among=["n1", "n2"])  # A new leader has yet to start its threads and streams.
             before = threading.active_count()
             cluster.write(20, among=["n1", "n2"])
             eventually(lambda: "failed to reach peer=n3" in caplog.text, "the unreachable peer is logged")

@@ -77,12 +77,12 @@ class Stream:
 
 
 def test_without_delay_delivery_runs_on_the_callers_thread(servers):
-    before = threading.active_count()
+    before = set(threading.enumerate())
     assert reachable(servers) == {"n1-n2", "n1-n3", "n2-n3"}
     stream = Stream(servers)
     stream.pipeline.send(append(1))
     assert stream.events.get_nowait().last_log == 1  # the response arrived before send() returned
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before  # An earlier test's thread may have exited.
     assert set(servers["n2"]._handler.threads) == {threading.main_thread()}
 
 
