@@ -35,7 +35,6 @@ from ..runtime.unix_sockets import listen_unix
 from ..status import RaftState
 from ..store import Sessions, Store
 from ..store.dispatch import differences
-from ..store.domain.fit import Severity
 from ..transport.base import Transport
 from .gateway.gateway import Gateway
 from .gateway.health import is_loopback
@@ -422,7 +421,7 @@ class Server:
 
     def _about(self) -> dict[str, Any]:
         port = self.clients.rpartition(":")[2]
-        advice = [each.text for each in differences(self.fsm) if each.severity is Severity.ADVICE]
+        advice = [each.text for each in differences(self.fsm) if not each.is_problem]
         warnings = [*filter(None, [self._exposure]), *advice]
         return {
             # On another machine, the path of a Unix socket would lead to another member or to none.

@@ -18,7 +18,7 @@ from ..errors import (
 )
 from ..fsm import FSM, Capabilities, ConfigurationStore, Digest
 from ..log import Log
-from ..runtime.introspection import annotated_names, assigned_attributes, effective_members, mentioned_names
+from ..runtime.introspection import annotated_names, assigned_attributes
 from .calls import (
     MARK,
     MIGRATION_PENDING,
@@ -28,8 +28,16 @@ from .codec import (
     DIRECT_CALL,
     UNSUPPORTED_ASSIGNMENT,
 )
+from .domain.attributes import (
+    describe_attributes,
+    discarded_attributes,
+    guessed_differences,
+    recorded_differences,
+    replaced_attributes,
+    was_initialized,
+)
 from .domain.context import current_context
-from .domain.fit import ADD_VERSION, Difference, Severity
+from .domain.fit import Difference, Severity
 from .domain.machine import (
     TYPE_ADVICE,
     Bookkeeping,
@@ -57,6 +65,7 @@ from .replicated_state import (
     Attributes,
     describe_drift,
     has_domain_values,
+    instance_attributes,
     is_method,
     unpack_state,
 )
@@ -112,51 +121,14 @@ class _Bookkeeping(Bookkeeping):
     def attribute_names(self, owner: Replicated) -> list[str]:
         return sorted(self.state.initial_types if self.state else ())
 
-    def stored_differences(self, holder: Replicated, manifest: Manifest | None) -> Iterator[Difference]:
-        initial, owner = holder._replicated.attribute_names(holder), type(holder).__name__
-        for name, text in self.drift.items():
-            # The manifest has neither name if an earlier release dropped the attribute and this one adds another.
-            names = {name, *self.added}
-            is_replaced = (
-                self.added
-                and name not in initial
-                and not (manifest and names.isdisjoint(manifest.attributes))
-            )
-            if is_replaced and any(getattr(holder, each, None) for each in names):
-                yield Difference(
-                    name,
-                    f"{owner} hides stored data: {text}, and it adds {[*self.added]}. Return to the previous code. To "
-                    f"rename an attribute, {ADD_VERSION} with migrate(). If its data is no longer needed, put "
-                    f"`{name} = None` in the class body",
-                    Severity.HIDES_DATA,
-                )
-            else:
-                # A rollback leaves an empty attribute behind if the newer release has never used it.
-                severity = (
-                    Severity.PROBLEM if name in initial or getattr(holder, name, None) else Severity.ADVICE
-                )
-                yield Difference(
-                    name,
-                    f"the snapshot does not match this version of {owner}: {text}. The stored value was restored "
-                    f"unchanged. If this server runs an older version, upgrade it. Otherwise {ADD_VERSION} whose "
-                    "migrate() converts it. If all servers already run this code, a @command can convert or delete it",
-                    Severity.MISFIT if is_replaced else severity,
-                )
-        for name in self.replaced_attributes(holder, manifest):
-            text = (
-                f"{owner} replaces the attribute {name!r} with another, so the members could not use each other's "
-                f"snapshots. To rename it, {ADD_VERSION}"
-            )
-            # If the state has it, a command still assigns it, and may now create it on first use.
-            yield Difference(name, text, Severity.PROBLEM if hasattr(holder, name) else Severity.MISFIT)
+    def initial_values(self) -> dict[str, bytes]:
+        return describe_attributes(self.state) if self.state else {}
 
-    def replaced_attributes(self, holder: Replicated, manifest: Manifest | None) -> list[str]:
-        """Return the attributes of ``manifest`` that the class has exchanged for others, without hiding any data."""
-        initial = set(holder._replicated.attribute_names(holder))
-        agreed = manifest.attributes if manifest and not initial <= set(manifest.attributes) else ()
-        return [
-            name for name in agreed if name not in {*initial, *self.drift} and not hasattr(type(holder), name)
-        ]
+    def stored_differences(self, holder: Replicated, manifest: Manifest | None) -> Iterator[Difference]:
+        if manifest is None:
+            yield from guessed_differences(holder, self.added, self.drift)
+        elif holder._replicated.state is not None:
+            yield from recorded_differences(holder, manifest, self.added, self.drift)
 
 
 class Replicated(FSM):
@@ -188,8 +160,8 @@ class Replicated(FSM):
 
     Snapshots include every attribute. If the class gains an attribute without a new version, restoring an older
     snapshot gives it the value set by ``__init__``. If an attribute is renamed or removed or changes its type,
-    the stored value is restored unchanged, and the status reports it. A ``Server`` does not start if a renamed
-    attribute would hide data.
+    the stored value is restored unchanged, and the server logs a warning. A ``Server`` does not start if its
+    manifest shows that a renamed attribute would hide data.
 
     A ``Server`` rejects a call of a new command or type until the members have it. With ``Raft.open``, upgrade all
     servers first: a server that finds an unknown one in the log stops with an error.
@@ -242,8 +214,8 @@ class Replicated(FSM):
         with self._replicated.lock:
             self._attach()
             holder = holder_of(self)
-            for name in self._replicated.replaced_attributes(holder, manifest_of(self)):
-                if not hasattr(holder, name):  # A replay has rebuilt its data under another name.
+            for name in replaced_attributes(holder, manifest_of(self)):
+                if name not in vars(holder):  # A replay has rebuilt its data under another name.
                     raise ConfigError(
                         f"cannot take a snapshot until all members have replaced the attribute {name!r}, because "
                         "the previous code could not load it"
@@ -254,6 +226,7 @@ class Replicated(FSM):
                     name: value for name, value in holder._attach().current(holder).items() if name in drift
                 }
                 self._replicated.drift = describe_drift(type(holder), holder._attach().initial_types, state)
+            if drift or self._replicated.differences:
                 self._replicated.review(self)
             return add_header(packed, class_version(self), self._replicated.clock, has_domain_values(packed))
 
@@ -318,10 +291,11 @@ class Replicated(FSM):
             self._attach()
             holder = holder_of(self)
             # A removed attribute survives in a snapshot but not in a replay. Releases without a manifest ignore that.
+            manifest, drift = manifest_of(self), self._replicated.drift
             leftovers = [
                 name
-                for name in self._replicated.drift
-                if self._replicated.manifests and hasattr(holder, name)
+                for name, _ in instance_attributes(holder)
+                if manifest and (name in drift or was_initialized(name, manifest))
             ]
             return " ".join(
                 [*sorted({*holder._attach().initial_types, *leftovers}), *holder.__pyraft_schema__.layout()]
@@ -416,14 +390,13 @@ def _migrate(old: Replicated, new: Replicated, is_trial: bool) -> list[Differenc
     )  # They hide the class attributes that must not be modified.
     new._replicated.older, new._replicated.is_applying = None, True
     try:
+        stored = [*old._attach().current(old)]
         attributes.replace(new, defaults | old._attach().shared_with(old, attributes))
         getattr(new, "migrate")(old)  # noqa: B009  (only a subclass defines it)
         attributes.pack(new)  # Fail now if no snapshot could be taken.
-        discarded = [*_discarded(old, new)]
+        discarded = [*discarded_attributes(stored, old, new)]
         # Only a trial may fail, because a log can contain such a migration.
-        if is_trial and (
-            lost := [text for _, text, severity in discarded if severity is Severity.HIDES_DATA]
-        ):
+        if is_trial and (lost := [each.text for each in discarded if each.severity is Severity.HIDES_DATA]):
             raise ConfigError("; ".join(lost))
     except Exception as error:
         new._replicated.older = old
@@ -432,24 +405,6 @@ def _migrate(old: Replicated, new: Replicated, is_trial: bool) -> list[Differenc
         new._replicated.is_applying = False
     old._attach().replace(old, {})
     return discarded
-
-
-def _discarded(old: Replicated, new: Replicated) -> Iterator[Difference]:
-    """Yield the stored attributes that a migration has neither kept nor named."""
-    members = [*effective_members(type(new))]
-    named = mentioned_names(member for name, member in members if name == "migrate")
-    used = mentioned_names(member for _, member in members)
-    for name in old._attach().current(old):
-        if name not in named and not hasattr(new, name):
-            # Leaving an attribute out of __init__ is a decision. One that a command creates is lost by oversight.
-            is_in_use = name in used and name not in old._attach().initial_types
-            yield Difference(
-                name,
-                f"the migration to class version {new.__pyraft_schema__.version} discards the attribute {name!r}"
-                f"{', which the class still uses' if is_in_use else ''}. To keep it, define it in __init__ or copy "
-                "it in migrate(). To confirm that it is not needed, delete it from old in migrate()",
-                Severity.HIDES_DATA if is_in_use else Severity.ADVICE,
-            )
 
 
 def _copy(original: Replicated) -> Replicated:

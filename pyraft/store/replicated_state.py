@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from functools import partial, reduce
 from hashlib import blake2b
 from itertools import accumulate, chain
@@ -88,10 +89,21 @@ class Attributes:
         self._class_defaults = {
             name: packed for name, _, packed in _class_attributes(self._class, self._class_types)
         }
-        initial = dict(_instance_attributes(owner))
+        initial = dict(instance_attributes(owner))
         self._names = list(initial)
         self._initial = pack_state(initial, types=self._types)
         self.initial_types = {name: type(value) for name, value in initial.items()}
+        self.initial_digests = {name: self.value_digest(value) for name, value in initial.items()}
+
+    def value_digest(self, value: Any) -> bytes:
+        """Return a digest of one attribute's value, or empty bytes if it cannot be stored."""
+        with suppress(ConfigError):
+            return _checksum(pack_state({"": value}, sharing=False, types=self._types))
+        return b""
+
+    def type_name(self, kind: type) -> str:
+        """Return a name for the type of an attribute that is the same in every release."""
+        return "number" if kind in (bool, int, float) else self._types.names.get(kind, kind.__name__)
 
     def pack(self, owner: object) -> bytes:
         """Serialize the current state of ``owner``.
@@ -115,7 +127,7 @@ class Attributes:
 
     def current(self, owner: object) -> dict[str, Any]:
         """Return the attributes that make up the state of ``owner``."""
-        return {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
+        return {**self._modified_class_attributes(), **dict(instance_attributes(owner))}
 
     def is_initial(self, owner: object) -> bool:
         """Return whether ``owner`` has the state that its ``__init__`` left."""
@@ -123,7 +135,7 @@ class Attributes:
 
     def is_state(self, owner: object, name: str) -> bool:
         """Return whether ``name`` is in ``current(owner)``, without serializing anything if possible."""
-        if name in dict(_instance_attributes(owner)):
+        if name in dict(instance_attributes(owner)):
             return True
         return name in self._class_defaults and name in self._modified_class_attributes()
 
@@ -147,7 +159,7 @@ class Attributes:
 
     def _defines(self, name: str) -> bool:
         return name in self._names or (
-            _is_class_attribute(self._class, name) and not isinstance(getattr(self._class, name), property)
+            is_class_attribute(self._class, name) and not isinstance(getattr(self._class, name), property)
         )
 
     def _constants(self, current: dict[str, Any]) -> set[str]:
@@ -168,7 +180,7 @@ class Attributes:
 
     def replace(self, owner: object, state: dict[str, Any]) -> None:
         """Replace the attributes of ``owner`` with ``state``. Omitted attributes get their initial values."""
-        for name, _ in list(_instance_attributes(owner)):
+        for name, _ in list(instance_attributes(owner)):
             object.__delattr__(owner, name)
         initial: dict[str, Any] = {}
         for name in self._modified_class_attributes():
@@ -193,10 +205,10 @@ class Attributes:
 
 
 def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, Any]) -> dict[str, str]:
-    """Describe, by name, each attribute in ``state`` that this version of the class cannot have produced.
+    """Describe, by name, each attribute in ``state`` that this version of the class seems not to produce.
 
-    The caller only reports these. Changing the restored state would make this server diverge from those that
-    apply the log or run an older version.
+    These are guesses, so a server only warns of them. Changing the restored state would make this server diverge
+    from those that apply the log or run an older version.
 
     Comparing the snapshot with a new instance is not enough, because a command may create an attribute or
     change its type. This function therefore also inspects the assignments in the other methods. If a method
@@ -228,16 +240,17 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
             if not is_dynamic:
                 stored, expected = type(state[name]).__name__, initial[name].__name__
                 found[name] = f"{name!r} has type {stored} in the snapshot but {expected} in the class"
-        elif not (may_create_any or kinds or name in initialized or _is_class_attribute(kind, name)):
+        elif not (may_create_any or kinds or name in initialized or is_class_attribute(kind, name)):
             found[name] = f"{name!r} is in the snapshot but the class does not define it"
     return found
 
 
 def _is_compatible(expected: type | None, stored: type) -> bool:
-    return stored is expected or {stored, expected} <= {bool, int, float}
+    is_sum = expected is int and stored is Decimal  # As after ``self.total += price``.
+    return stored is expected or is_sum or {stored, expected} <= {bool, int, float}
 
 
-def _is_class_attribute(kind: type, name: str) -> bool:
+def is_class_attribute(kind: type, name: str) -> bool:
     """Return whether the class has a default, a slot or a property called ``name``."""
     return hasattr(kind, name) and not callable(getattr(kind, name))
 
@@ -250,7 +263,8 @@ def is_method(owner: object, name: str) -> bool:
     return callable(getattr(type(owner), name, None))
 
 
-def _instance_attributes(owner: object) -> Iterator[tuple[str, Any]]:
+def instance_attributes(owner: object) -> Iterator[tuple[str, Any]]:
+    """Yield the slots and instance attributes of ``owner``, with their values."""
     for kind in type(owner).__mro__:
         for name, slot in vars(kind).items():
             if isinstance(slot, MemberDescriptorType) and name != "_replicated" and hasattr(owner, name):

@@ -123,7 +123,7 @@ def _report_code(options: Namespace, test: Callable[[], CodeReport], fields: dic
 def _judge(options: Namespace, report: CodeReport) -> Iterator[_Verdict]:
     for text in report.failures:
         yield _Verdict("failed", None, text)
-    for name, text, severity in sorted(report.differences, key=lambda each: -each.severity):
+    for name, text, severity, _ in sorted(report.differences, key=lambda each: -each.severity):
         if name in options.accept:
             yield _Verdict("accepted", name, text)
         else:

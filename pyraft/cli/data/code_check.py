@@ -26,7 +26,7 @@ from ...runtime import ThreadRuntime
 from ...snapshots.backup_file import read_backup
 from ...store import Sessions, dispatch
 from ...store.domain.fit import Difference, Severity
-from ...store.domain.machine import holder_of, is_machine, manifest_of
+from ...store.domain.machine import all_versions, holder_of, is_machine, manifest_of
 from ...store.extensions import MARK, Do, read_extension
 from ...store.formats.log_fit import KIND_FILE
 from ...store.formats.session_snapshot import has_table
@@ -39,6 +39,7 @@ from ..offline import (
     read_entries,
 )
 from ..output import printable
+from .portability import python_dependent_idioms
 
 _REPEATING_LOGGERS = ("pyraft.store.domain.machine", "pyraft.core.apply.replay")
 """The loggers whose messages are also in the report."""
@@ -103,7 +104,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         _replay(state, runner, report)
         # The log may settle a difference, as with a newer manifest. A migration only ends the comparison.
         has_migrated = versions is not None and versions != dispatch.class_versions(fsm)
-        report.add([each for each in loaded if has_migrated or each.severity is Severity.HIDES_DATA])
+        report.add(loaded if has_migrated else [])
         report.add(dispatch.differences(fsm))
         if strict and runner.applied_index >= state.end.index:
             _report_coverage(fsm, report)
@@ -177,6 +178,8 @@ def _report_coverage(fsm: FSM, report: CodeReport) -> None:
     if not is_machine(owner):
         report.checked.append("did not compare the source, which needs a Replicated or SqliteFSM class")
         return
+    for each in all_versions(owner):
+        report.add([*python_dependent_idioms(each.__pyraft_schema__)])
     if (manifest := manifest_of(owner)) is None:
         text = (
             "the state has no manifest, so the commands were not compared with those of the running release. A "
@@ -290,12 +293,23 @@ def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None
         return
     if first <= compared:
         report.checked.append(
-            f"replayed entries {first} to {compared} with the same outcomes as the original run"
+            f"replayed entries {first} to {compared} with {_describe_comparison(runner.capabilities.fsm)}"
         )
     if (rest := max(first, compared + 1)) <= last:
         report.checked.append(
             f"replayed entries {rest} to {last}, which could not be compared: there is no record of their outcomes"
         )
+
+
+def _describe_comparison(fsm: FSM) -> str:
+    """Say what a replay has compared. pyraft cannot encode the results of an arbitrary state machine."""
+    if capabilities_of(dispatch._unwrap(fsm)).encode_result is not None:
+        return "the same outcomes as the original run"
+    omitted = "The results of Raft.apply" if isinstance(fsm, Sessions) else "Results"
+    return (
+        f"the same types of exceptions as the original run. {omitted} and the state were not compared; see "
+        "docs/operations/repair-a-diverged-member.md"
+    )
 
 
 def _is_own_command(entry: Log) -> bool:

@@ -17,6 +17,20 @@ from .values import TypeTable, UnknownTypeError, _with_defaults, field_names, is
 
 ADD_VERSION = "keep the old class and add a class version"
 
+# Keys, or their prefixes, under which ``Manifest.sources`` has further facts. Earlier releases keep and ignore them.
+ATTRIBUTE = (
+    "attribute:"  # The digest of the value that ``__init__`` sets, even if only one member's has done so.
+)
+ATTRIBUTE_TYPE = "type:"  # A type that ``__init__`` has given an attribute.
+_QUERY_TYPE = "query:"  # A type that only queries have named.
+_OMITS_QUERY_TYPES = "omits:query types"  # Such a type is active only if a call has used it.
+_HAD_NO_MIGRATE = (
+    "omits:migrate"  # The members have run this class version without an unversioned ``migrate``.
+)
+
+_TYPE_TERMS = ("record", "field", "default", "member", "codec")
+_installed_zones: set[str] = set()  # ``ZoneInfo`` keeps only eight, and reads any other from disk.
+
 
 class Severity(IntEnum):
     """What follows from a difference. Each level includes those below it."""
@@ -28,11 +42,23 @@ class Severity(IntEnum):
 
 
 class Difference(NamedTuple):
-    """One way in which code does not fit a state. ``name`` is that of the command, type, attribute or table."""
+    """One way in which code does not fit a state.
+
+    Attributes:
+        name: The name of the command, type, attribute or table.
+        is_guess: Whether no recorded fact shows it. The severity then applies only to a check of the code before
+            it is deployed, and a server merely warns.
+    """
 
     name: str
     text: str
     severity: Severity
+    is_guess: bool = False
+
+    @property
+    def is_problem(self) -> bool:
+        """Whether the status reports it as a problem rather than a warning."""
+        return self.severity >= Severity.PROBLEM and not self.is_guess
 
 
 def find_method(cls: type, name: str, kind: str) -> MethodSpec | None:
@@ -42,7 +68,7 @@ def find_method(cls: type, name: str, kind: str) -> MethodSpec | None:
 
 
 def class_terms(schema: Schema) -> set[Term]:
-    """Return the terms of everything that a class declares."""
+    """Return the terms of everything that a class declares, except the types that only its queries name."""
     terms: set[Term] = set()
     for name in dir(schema.cls):
         if spec := find_method(schema.cls, name, "command"):
@@ -50,6 +76,8 @@ def class_terms(schema: Schema) -> set[Term]:
     for kind, name in schema.types.names.items():
         if kind in schema.types.codecs:
             terms.add(("codec", name))
+        elif name in schema.query_types:
+            continue
         elif issubclass(kind, Enum):
             members = () if issubclass(kind, Flag) else kind
             terms.update(("member", name, member.name) for member in members)
@@ -59,6 +87,16 @@ def class_terms(schema: Schema) -> set[Term]:
             defaults = schema.types.defaults(kind, "storage")
             terms.update(("default", name, field, pack(plain)) for field, plain in defaults.items())
     return terms
+
+
+def class_facts(schema: Schema, is_first: bool) -> dict[str, bytes]:
+    """Return the ``sources`` for a manifest. ``is_first`` tells whether it is the first of its class version."""
+    keys = [_QUERY_TYPE + name for name in schema.query_types]
+    if is_first:
+        keys.append(_OMITS_QUERY_TYPES)
+    if _unversioned_migrate(schema) is None:
+        keys.append(_HAD_NO_MIGRATE)
+    return schema.sources | dict.fromkeys(keys, b"")
 
 
 def _command_terms(name: str, spec: MethodSpec, types: TypeTable) -> Iterator[Term]:
@@ -88,7 +126,9 @@ def _has(schema: Schema, term: Term) -> bool:
         case "argument", _, position, packed:
             return position >= len(parameters) or _can_decode(types, unpack(packed))
         case "zone", key:
-            return _can_decode(types, {"$time": ["00:00", 0, key]})
+            if key not in _installed_zones and _can_decode(types, {"$time": ["00:00", 0, key]}):
+                _installed_zones.add(key)
+            return key in _installed_zones
     try:
         return _type_has(types, types.find(term[1]), term)
     except UnknownTypeError:
@@ -125,21 +165,9 @@ def manifest_differences(schema: Schema, manifest: Manifest) -> Iterator[Differe
     """Yield what the class has lost or changed since the members agreed on ``manifest``."""
     owner, reported = schema.cls.__name__, set()
     for term in lacking_terms(schema, manifest.active) + lacking_terms(schema, manifest.retired):
-        if term[1] in reported:
-            continue
-        reported.add(term[1])
-        is_active = term in manifest.active
-        effect = (
-            "A call that uses it would stop this member" if is_active else "Calls that use it are rejected"
-        )
-        if term[0] == "parameter":
-            effect = "Arguments are passed by position, so older calls change their meaning"
-        yield Difference(
-            f"lacks:{term[1]}",  # Accepting an edit of a command must not accept its removal.
-            f"{owner} lacks {describe_term(term)}, which is part of class version {schema.version}. {effect}. "
-            f"Deploy code that has it. To remove it, {ADD_VERSION}",
-            Severity.MISFIT if is_active else Severity.PROBLEM,
-        )
+        if term[1] not in reported and (difference := _lacking(schema, manifest, term)):
+            reported.add(term[1])
+            yield difference
     for name, digest in manifest.sources.items():
         if schema.sources.get(name, digest) != digest and name not in reported:
             yield Difference(
@@ -150,19 +178,75 @@ def manifest_differences(schema: Schema, manifest: Manifest) -> Iterator[Differe
             )
 
 
-def unversioned_migration(schema: Schema) -> Iterator[Difference]:
-    """Yield a ``migrate`` that is newer than the class statement which gave the class its version."""
+def _lacking(schema: Schema, manifest: Manifest, term: Term) -> Difference | None:
+    """Describe a term that the class lacks, or return None if that has no consequence."""
+    is_active = term in manifest.active
+    effect = "A call that uses it would stop this member" if is_active else "Calls that use it are rejected"
+    if term[0] == "parameter":
+        effect = "Arguments are passed by position, so older calls change their meaning"
+    action = f"Deploy code that has it. To remove it, {ADD_VERSION}"
+    if term[0] == "zone":
+        action = "Update the time zone database on this member, and restart it"
+    severity, is_guess = Severity.MISFIT if is_active else Severity.PROBLEM, False
+    if _may_be_query_type(schema, manifest, term):
+        if not is_active:
+            return None
+        action += ". If only queries use it, continue the deployment, which ends this report"
+        is_guess = term[1] in schema.query_types or _QUERY_TYPE + term[1] in manifest.sources
+        if is_guess and _annotates_all_parameters(schema):
+            severity = Severity.ADVICE
+    return Difference(
+        f"lacks:{term[1]}",  # Accepting an edit of a command must not accept its removal.
+        f"{schema.cls.__name__} lacks {describe_term(term)}, which is part of class version {schema.version}. "
+        f"{effect}. {action}",
+        severity,
+        is_guess,
+    )
+
+
+def _may_be_query_type(schema: Schema, manifest: Manifest, term: Term) -> bool:
+    """Return whether ``term`` may be in the manifest only because a query has named its type."""
+    if term[0] not in _TYPE_TERMS or term[1] in {*schema.types.names.values()} - schema.query_types:
+        return False
+    if _OMITS_QUERY_TYPES not in manifest.sources:  # pyraft 0.5 activated every type.
+        return True
+    # Every codec is active from the start, because that determines how the terms of a call are derived.
+    return term[0] == "codec" and _QUERY_TYPE + term[1] in manifest.sources
+
+
+def _annotates_all_parameters(schema: Schema) -> bool:
+    parameters = (each for method in schema.commands for each in [*signature(method).parameters.values()][1:])
+    return all(each.annotation is not Parameter.empty for each in parameters)
+
+
+def _unversioned_migrate(schema: Schema) -> type | None:
+    """Return the class whose ``migrate`` nothing calls, if it is newer than the statement that gave the version."""
     for cls in schema.cls.__mro__:
         if getattr(vars(cls).get("__pyraft_schema__"), "states_version", False):
-            return
+            break
         migrate = vars(cls).get("migrate")
         if isfunction(migrate) and not hasattr(migrate, MARK) and len(signature(migrate).parameters) == 2:
-            yield Difference(
-                "migrate",
-                f"{cls.__name__} defines migrate() but no class version of its own, so its commands take effect "
-                f"at once, as part of version {schema.version}, without that migration. Add "
-                f"version={schema.version + 1} and previous= to its class statement. If it is meant to be "
-                f"version {schema.version}, state that there",
-                Severity.MISFIT,
-            )
-            return
+            return None if "migrate" in {*schema.uses.read, *schema.sources} else cls
+    return None
+
+
+def unversioned_migration(schema: Schema, manifest: Manifest | None) -> Iterator[Difference]:
+    """Yield a ``migrate`` for which ``version=`` seems to have been forgotten."""
+    if (cls := _unversioned_migrate(schema)) is None:
+        return
+    is_new = manifest is not None and _HAD_NO_MIGRATE in manifest.sources
+    is_hook = schema.version > 1 or "old" in signature(vars(cls)["migrate"]).parameters
+    # Stating version 1 could change how the calls of the class are encoded.
+    otherwise = (
+        f"If it is meant to be version {schema.version}, state that there"
+        if schema.version > 1
+        else "If the method is not a migration, rename it"
+    )
+    yield Difference(
+        "migrate",
+        f"{cls.__name__} defines migrate() but no class version of its own, so its commands take effect "
+        f"at once, as part of version {schema.version}, without that migration. Add "
+        f"version={schema.version + 1} and previous= to its class statement. {otherwise}",
+        Severity.MISFIT if is_new or is_hook else Severity.ADVICE,
+        is_guess=not (is_new and is_hook),
+    )

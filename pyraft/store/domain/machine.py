@@ -44,6 +44,7 @@ from .exceptions import for_local_caller
 from .fit import (
     Difference,
     Severity,
+    class_facts,
     class_terms,
     find_method,
     lacking_terms,
@@ -111,14 +112,19 @@ class Bookkeeping(ABC):
         """Return the sorted attributes of the initial state, if the state consists of attributes."""
         return []
 
+    def initial_values(self) -> dict[str, bytes]:
+        """Return what the manifest records about the values of those attributes."""
+        return {}
+
     def review(self, owner: Machine) -> None:
         """Compare the code with the state, and log what is new. Call this on the FSM thread when either changes."""
         schema = holder_of(owner).__pyraft_schema__
         manifest, usable = self.manifests.get(schema.version), {}
         found = [*self.stored_differences(holder_of(owner), manifest)]
         for each in all_versions(owner):
-            _ = each.__pyraft_schema__.sources
-            found += unversioned_migration(each.__pyraft_schema__)
+            own = each.__pyraft_schema__
+            _ = own.sources, own.uses
+            found += unversioned_migration(own, manifest if own is schema else None)
         if manifest is not None:
             found += manifest_differences(schema, manifest)
             usable[schema.version] = manifest.active.difference(lacking_terms(schema, manifest.active))
@@ -129,7 +135,7 @@ class Bookkeeping(ABC):
 
     def problems(self) -> list[str]:
         """Return the differences that the status reports. Thread-safe."""
-        return [text for _, text, severity in self.differences if severity >= Severity.PROBLEM]
+        return [difference.text for difference in self.differences if difference.is_problem]
 
     @abstractmethod
     def attach(self, owner: Any) -> None:
@@ -466,11 +472,13 @@ def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, 
     for each in all_versions(owner):
         if (schema := each.__pyraft_schema__).version == version:
             declared = {*class_terms(schema), *_later_defaults(owner, schema)}
+            is_first = version > class_version(owner) or manifest_of(owner, version) is None
+            sources = class_facts(schema, is_first) | each._replicated.initial_values()
             return {
                 "terms": sorted(declared, key=pack),
                 "lacks": lacking_terms(schema, terms),
                 "attributes": each._replicated.attribute_names(each),
-                "sources": dict(sorted(schema.sources.items())),
+                "sources": dict(sorted(sources.items())),
             }
     return {"lacks": terms}
 
@@ -488,7 +496,7 @@ def _later_defaults(owner: Machine, schema: Schema) -> Iterator[Term]:
 def check_data_is_visible(fsm: Any) -> None:
     """Raise UpdateNeededError if the code would serve the state that it has loaded without some of its data."""
     for difference in fsm._replicated.differences if is_machine(fsm) else ():
-        if difference.severity is Severity.HIDES_DATA:
+        if difference.severity is Severity.HIDES_DATA and not difference.is_guess:
             raise UpdateNeededError(difference.text)
 
 

@@ -6,6 +6,7 @@ result depends on how the code spells a name, so it is only a fallback that logs
 """
 
 from __future__ import annotations
+import __future__
 
 import ast
 import inspect
@@ -32,6 +33,7 @@ from ...runtime.introspection import (
 )
 from .context import command_context
 from .sources import source_digests
+from .uses import AttributeUses
 from .values import (
     TypeCodec,
     TypeTable,
@@ -159,6 +161,46 @@ class Schema:
     def sources(self) -> dict[str, bytes]:
         """The ``source_digests``. Read them at startup, before files are replaced or commands modify a value."""
         return source_digests(self.cls, [method.__name__ for method in self.commands], self.types)
+
+    @cached_property
+    def uses(self) -> AttributeUses:
+        """How the commands and queries use the attributes. Read it at startup, as with ``sources``."""
+        return AttributeUses(self.cls, [method.__name__ for method in self.methods])
+
+    @cached_property
+    def query_types(self) -> set[str]:
+        """The stored names of the types that queries name, but neither a command nor the state does."""
+        writers = {*self.sources, "__init__", "migrate"}
+        members = [item for base in self.cls.__mro__ for item in vars(base).items()]
+        functions = [(name, member) for name, member in members if inspect.isfunction(member)]
+        written = [*self.commands, *(function for name, function in functions if name in writers)]
+        bound = self._types_of(written, self._attribute_types(self.cls))
+        named = self._types_of([*self.methods, *(function for _, function in functions)])
+        return {name for kind, name in self.types.names.items() if kind in named - bound}
+
+    def _types_of(self, functions: list[Any], others: Iterable[type] = ()) -> set[type]:
+        """Return the types that ``functions`` name and ``others``, with their subclasses and their fields' types."""
+        pending = {*others, *referenced_classes(functions)}
+        pending.update(
+            kind for each in functions if each in self.methods for kind in self._signature_types(each)
+        )
+        found: set[type] = set()
+        while more := {kind for kind in self.types.names if pending & {*kind.__mro__[:-1]}} - found:
+            found |= more
+            pending = {inner for kind in more for inner in self._attribute_types(kind)}
+        return found
+
+    def class_variable_types(self) -> set[type]:
+        """Return the models that only a ``ClassVar`` annotation names, which ``types`` has from Python 3.14."""
+        known, found = self._layout_types.names, set[type]()
+        for base in (*self.cls.__mro__, *(kind for kind in known if not is_pydantic(kind))):
+            scope = {**getattr(sys.modules.get(base.__module__), "__dict__", {}), **self._scope}
+            if (
+                scope.get("annotations") is not __future__.annotations
+            ):  # With that import, they are only strings.
+                hints = [hint for hint in annotations_of(base).values() if "ClassVar" in str(hint)]
+                found.update(self._classes_in(hints, scope, set()))
+        return {kind for kind in found - known.keys() if is_model_type(kind)}
 
     @cached_property
     def _layout_types(self) -> TypeTable:

@@ -4,11 +4,12 @@ import json
 import shutil
 import sys
 import tracemalloc
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import ClassVar
 
 import pytest
 
-from pyraft import Raft, Replicated, command
+from pyraft import FSM, Raft, Replicated, command
 from pyraft.server import Server
 from pyraft.store import SqliteFSM
 from pyraft.store.calls import encode_call
@@ -163,6 +164,33 @@ def undeclared():
     return Undeclared()
 
 
+class WithClassVariable(Shop):
+    samples: ClassVar[tuple[Note, ...]] = ()
+
+
+@dataclass
+class Board:
+    rows: list = field(default_factory=lambda: [0 for _ in (1, 2)])
+    literal: list = field(default_factory=lambda: [0, 0])
+    computed: list = field(default_factory=lambda: [0 for _ in range(2)])
+
+
+class WithComprehension(Shop):
+    boards: ClassVar[tuple[Board, ...]] = ()
+    board: Board
+
+
+class Plain(FSM):
+    def apply(self, log):
+        return log.data
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, source):
+        pass
+
+
 def options():
     (address,) = free_addresses(1)
     return {"id": "n1", "address": address, "bootstrap": {"n1": address}, "config": config()}
@@ -241,6 +269,16 @@ def test_replay_without_a_record_is_not_called_equal(folder, check, tmp_path):
     assert "same outcomes" not in report
 
 
+def test_replay_of_a_plain_state_machine_claims_only_its_exceptions(check, tmp_path):
+    with Raft.open(tmp_path, fsm=Plain(), **options()) as raft:
+        raft.apply(b"1", WAIT_TIMEOUT, forward=True).result()
+
+    report = check(tmp_path, "Plain").out
+
+    assert "Results and the state were not compared" in report
+    assert "same outcomes" not in report
+
+
 def test_bad_class_or_a_missing_one_is_a_usage_error(folder, check, capsys):
     for name in ("", "Missing", "options"):
         assert "--fsm" in check(folder, name, code=2).err
@@ -271,7 +309,10 @@ def run_release(path, kind, backup=None, store=False):
             for _ in range(2):
                 client.call(kind.place, 5).result()
         eventually(
-            lambda: manifest_of(fsm) and manifest_of(fsm).sources == kind.__pyraft_schema__.sources,
+            lambda: (
+                manifest_of(fsm)
+                and manifest_of(fsm).sources.items() >= kind.__pyraft_schema__.sources.items()
+            ),
             "the manifest describes this release",
         )
         if backup:
@@ -306,6 +347,8 @@ def backups(request, tmp_path_factory):
         (Shop, "FailsToMigrate --accept migrate", ["failed None"]),
         (Shop, "without_source --strict", ["failed place"]),
         (Shop, "undeclared --strict", ["failed types"]),
+        (Shop, "WithClassVariable", ["warning python:Note"]),
+        (Shop, "WithComprehension", ["warning python:Board.rows"]),
         (Shop, "Table", ["failed None"]),
         (Table, "Shop", ["failed None"]),
         (Table, "Table --strict", []),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import field, make_dataclass, replace
 from datetime import time
 from enum import Enum, Flag
@@ -12,12 +13,12 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from pyraft import CommandFailedError, ConfigError, NotAppliedError, Replicated, Sessions, command
+from pyraft import CommandFailedError, ConfigError, NotAppliedError, Replicated, Sessions, command, query
 from pyraft.log import Log
 from pyraft.raft import RaftInternals
 from pyraft.server.gateway.migrations import Migrations
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
-from pyraft.store.dispatch import class_versions, differences, try_migration
+from pyraft.store.dispatch import class_versions, differences
 from pyraft.store.replicated import UpdateNeededError
 from tests.support.deployments import Deployment
 from tests.support.gateways import followers
@@ -244,19 +245,31 @@ def with_attributes(**attributes):
     class Edited(Replicated):
         def __init__(self):
             for name, value in attributes.items():
-                setattr(self, name, value)
+                setattr(self, name, copy(value))
+
+        @command
+        def append(self, name, item):
+            getattr(self, name).append(item)
+
+        @command
+        def assign(self, name, value):
+            setattr(self, name, value)
 
     return Edited
 
 
 def test_only_an_attribute_that_replaces_one_with_data_keeps_a_state_from_loading():
-    with deployed(with_attributes(orders=[5], drafts=[])) as sim:
+    with deployed(with_attributes(orders=[], drafts=[])) as sim:
+        sim.call(with_attributes().append, "orders", 5)
         both = snapshot_of(sim)
         for server in sim.servers:
             sim.wait(server.raft.snapshot())
             sim.upgrade(server, with_attributes(drafts=[]))
         assert all("'orders'" in text for text in problems(sim))
         dropped = snapshot_of(sim)
+        for server in sim.servers:  # The action that the message names.
+            sim.upgrade(server, type("Dismissed", (with_attributes(drafts=[]),), {"orders": None}))
+        assert problems(sim) == [""] * 3
 
     with pytest.raises(UpdateNeededError, match="hides stored data: 'orders'"):
         Sessions(with_attributes(purchases=[], drafts=[])()).restore(BytesIO(both))
@@ -276,34 +289,6 @@ def test_direct_call_does_not_migrate_past_a_member_with_the_old_class():
         assert ROUTES["forward"](sim, Second.add, 1) == 1
         assert problems(sim) == [""] * 3
         assert class_versions(sim.servers[0].fsm) == (2, 2)
-
-
-class Lazy(Old):
-    @command
-    def note(self, text):
-        self.notes = [*getattr(self, "notes", []), text]
-
-
-def tried(code):
-    fsm = code()
-    fsm.apply(Log(1, data=encode_call(Lazy.note, "a")))
-    return [each.name for each in try_migration(fsm, 2)]
-
-
-def test_trial_accounts_for_every_stored_attribute():
-    class Forgets(Lazy, version=2, previous=Lazy):
-        def migrate(self, old): ...
-
-    class Confirms(Lazy, version=2, previous=Lazy):
-        def migrate(self, old):
-            vars(old).pop("notes", None)
-
-    class Omits(Replicated, version=2, previous=Lazy):
-        def migrate(self, old): ...
-
-    with pytest.raises(UpdateNeededError, match="'notes', which the class still uses"):
-        tried(Forgets)
-    assert (tried(Confirms), tried(Omits)) == ([], ["count", "notes"])
 
 
 def test_migration_without_a_version_is_reported_unless_a_subclass_states_one():
@@ -343,11 +328,97 @@ def test_attribute_that_only_overridden_methods_use_counts_as_renamed():
         def reset(self):
             self.total = 0
 
-    old = Old()
-    old.add(1)
+    with deployed(Old) as sim:
+        sim.call(Old.add, 1)
+        with pytest.raises(UpdateNeededError, match="hides stored data: 'count'"):
+            Sessions(Renamed()).restore(BytesIO(snapshot_of(sim)))
+        without_manifest = sim.cluster.leader().fsm.fsm.snapshot()
 
-    with pytest.raises(UpdateNeededError, match="hides stored data: 'count'"):
-        Sessions(Renamed()).restore(BytesIO(old.snapshot()))
+    Sessions(renamed := Renamed()).restore(BytesIO(without_manifest))
+    assert [(each.name, each.is_problem) for each in differences(renamed)] == [("count", False)]
+
+
+def test_rollback_of_a_single_member_is_no_divergence():
+    first = with_attributes(orders=[])
+    with deployed(first, with_attributes(orders=[], limit=10)) as sim:
+        sim.cluster.run(1)
+        sim.wait(sim.servers[0].raft.snapshot())
+        sim.upgrade(sim.servers[0], first)
+
+        assert not sim.wait(sim.cluster.leader().raft.verify_state(timeout=10)).divergence
+        assert problems(sim) == [""] * 3
+
+
+def test_type_that_a_release_changes_is_a_problem_and_one_that_a_command_changes_is_not():
+    first = with_attributes(orders=[], owner=None)
+    with deployed(first) as sim:
+        sim.call(first.assign, "owner", "ann")
+        sim.call(first.assign, "vat", 19)
+        later = [
+            with_attributes(orders={}, owner=None),
+            with_attributes(orders=[], owner=None, notes=[]),
+            first,
+        ]
+        for server, code in zip(sim.servers, later, strict=True):
+            sim.wait(server.raft.snapshot())
+            sim.upgrade(server, code)
+
+        assert [bool(text) for text in problems(sim)] == [True, False, False]
+        assert [len(differences(server.fsm)) for server in sim.servers] == [1, 0, 0]
+
+
+def with_report(name, *fields):
+    report = make_dataclass(name, fields)
+
+    class Reporting(Old):
+        @query
+        def summary(self) -> report: ...
+
+    return Reporting, report
+
+
+@pytest.mark.parametrize("name", ["Report", "Summary"])
+@pytest.mark.parametrize("is_from_0_5", [False, True])
+def test_type_of_a_query_may_change(name, is_from_0_5, monkeypatch):
+    if is_from_0_5:
+        monkeypatch.setattr("pyraft.store.domain.schema.Schema.query_types", set())
+        monkeypatch.setattr("pyraft.store.domain.machine.class_facts", lambda schema, _: schema.sources)
+    with deployed(with_report("Report", "count")[0]) as sim:
+        monkeypatch.undo()
+        sim.cluster.run(6)
+        for server in sim.servers:
+            sim.upgrade(server, with_report(name, "count", "total")[0])
+            assert problems(sim) == [""] * 3
+
+        assert differences(sim.servers[0].fsm) == []
+
+
+def test_type_of_a_query_is_binding_once_a_command_has_received_it():
+    code, report = with_report("Report", "count")
+    with deployed(code) as sim:
+        sim.call(code.add, report(1))
+        sim.cluster.run(0.5)
+        sim.wait(sim.servers[0].raft.snapshot())
+        sim.upgrade(sim.servers[0], with_report("Report", "count", "total")[0])
+
+        assert "lacks the type Report" in problems(sim)[0]
+
+
+def test_method_that_is_merely_named_migrate_is_no_problem():
+    class Unchanged(Old):
+        def migrate(self, old): ...
+
+    class Uncalled(Old):
+        def migrate(self, user): ...
+
+    class Called(Unchanged):
+        @command
+        def move(self, user):
+            self.migrate(user)
+
+    for releases in [(Unchanged, Unchanged), (Old, Uncalled, Called)]:
+        with deployed(*releases) as sim:
+            assert problems(sim) == [""] * 3
 
 
 def test_rollback_from_an_unused_attribute_is_no_problem():

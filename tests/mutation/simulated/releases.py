@@ -100,7 +100,7 @@ MUTANTS = (
     Mutant(
         name="release-misfit-is-only-logged",
         file="store/domain/machine.py",
-        before="if severity >= Severity.PROBLEM]",
+        before="if difference.is_problem]",
         after="if False]",
         source="a rollout can stop only at what the status reports",
         workload="releases",

@@ -416,7 +416,7 @@ def test_renamed_attribute_is_restored_with_a_warning_and_a_deleted_one_is_not_n
 
     assert (new.items, [each.severity for each in differences(new)]) == ([1], [Severity.HIDES_DATA])
     assert "adds ['rows']" in caplog.text
-    assert [each.severity for each in differences(replay(new, [], new.snapshot()))] == [Severity.PROBLEM]
+    assert [each.severity for each in differences(replay(new, [], new.snapshot()))] == [Severity.ADVICE]
 
 
 @pytest.mark.parametrize("place", [None, command(lambda self, item, required: None)])

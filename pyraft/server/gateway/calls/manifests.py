@@ -23,6 +23,7 @@ from ....store import Sessions
 from ....store.calls import MIGRATE, Call
 from ....store.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
 from ....store.dispatch import call_in, class_versions
+from ....store.domain.fit import ATTRIBUTE
 from ....store.domain.machine import describe_code, is_machine, manifest_of, unusable_terms
 from ....store.domain.manifest import (
     Manifest,
@@ -236,6 +237,9 @@ def _revised(
     passed = {(term[1], position) for term in terms if term[0] == "command" for position in range(term[2])}
     terms -= {term for term in terms - active if term[0] == "parameter" and term[1:3] not in passed}
     members = _with_code(survey)
+    for about in members:  # An attribute stays in a member's snapshots even if its release reaches no other.
+        values = {key: digest for key, digest in about["sources"].items() if key.startswith(ATTRIBUTE)}
+        sources = {**values, **sources}
     if members and (old is None or None not in survey.descriptions.values()):
         if all(about["attributes"] == members[0]["attributes"] for about in members):
             attributes = tuple(members[0]["attributes"])

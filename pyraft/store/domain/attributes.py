@@ -1,0 +1,186 @@
+"""Compare the attributes of a ``Replicated`` state with its class. See docs/design/releases.md."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from types import MemberDescriptorType
+from typing import Any
+
+from ...runtime.introspection import assigned_attributes, effective_members, mentioned_names
+from ..replicated_state import Attributes, instance_attributes, is_class_attribute
+from .fit import ADD_VERSION, ATTRIBUTE, ATTRIBUTE_TYPE, Difference, Severity
+from .manifest import Manifest
+
+
+def describe_attributes(attributes: Attributes) -> dict[str, bytes]:
+    """Return what the manifest records about the values that ``__init__`` sets."""
+    values = {ATTRIBUTE + name: digest for name, digest in attributes.initial_digests.items()}
+    return values | {
+        _type_key(attributes, name, kind): b"" for name, kind in attributes.initial_types.items()
+    }
+
+
+def _type_key(attributes: Attributes, name: str, kind: type) -> str:
+    return f"{ATTRIBUTE_TYPE}{name}:{attributes.type_name(kind)}"
+
+
+def was_initialized(name: str, manifest: Manifest) -> bool:
+    """Return whether the ``__init__`` of some release of this class version has set an attribute."""
+    return name in manifest.attributes or ATTRIBUTE + name in manifest.sources
+
+
+def replaced_attributes(holder: Any, manifest: Manifest | None) -> list[str]:
+    """Return the attributes of ``manifest`` that the class has exchanged for others."""
+    if manifest is None or holder._attach().initial_types.keys() <= {*manifest.attributes}:
+        return []
+    return [name for name in manifest.attributes if not _is_defined(holder, name)]
+
+
+def _is_defined(holder: Any, name: str) -> bool:
+    """Return whether the class sets an attribute in ``__init__`` or its body, or builds it on first use."""
+    uses = holder.__pyraft_schema__.uses
+    return (
+        name in holder._attach().initial_types
+        or is_class_attribute(type(holder), name)
+        or (name in uses.guarded and name in uses.created)
+    )
+
+
+def guessed_differences(holder: Any, added: Sequence[str], drift: Mapping[str, str]) -> Iterator[Difference]:
+    """Yield the differences that ``describe_drift`` suspects in a state without a manifest."""
+    state = dict(instance_attributes(holder))
+    for name, text in drift.items():
+        if not added or name in holder._attach().initial_types:
+            yield _mismatch(holder, name, text, Severity.ADVICE)
+        elif any(state.get(each) for each in (name, *added)):
+            yield _hidden(holder, name, added)._replace(is_guess=True)
+        else:
+            yield _mismatch(holder, name, text, Severity.MISFIT)._replace(is_guess=True)
+
+
+def recorded_differences(
+    holder: Any, manifest: Manifest, added: Sequence[str], drift: Mapping[str, str]
+) -> Iterator[Difference]:
+    """Yield how the class differs from the attributes that ``manifest`` has recorded."""
+    state, replaced = dict(instance_attributes(holder)), replaced_attributes(holder, manifest)
+    for name in replaced:
+        yield _replaced(holder, manifest, name, state, added)
+    guesses_names = bool(drift) and not _sets_any_attribute(type(holder))
+    for name, value in state.items():
+        if name in holder._attach().initial_types:
+            yield from _retyped(holder, manifest, name, type(value), name in drift)
+        elif name not in replaced and not _is_defined(holder, name):
+            is_recorded = was_initialized(name, manifest) or name in manifest.sources
+            if is_recorded or (guesses_names and name in drift):
+                yield _removed(holder, manifest, name, value)
+
+
+def _sets_any_attribute(kind: type) -> bool:
+    return assigned_attributes(member for name, member in effective_members(kind) if name != "__init__")[1]
+
+
+def _replaced(
+    holder: Any, manifest: Manifest, name: str, state: Mapping[str, Any], added: Sequence[str]
+) -> Difference:
+    is_still_assigned = name in state and name in holder.__pyraft_schema__.uses.created
+    if name in state and added and not is_still_assigned:
+        if initial := manifest.sources.get(ATTRIBUTE + name):
+            has_data = initial != holder._attach().value_digest(state[name])
+        else:  # pyraft 0.5 did not record initial values.
+            has_data = any(state.get(each) for each in (name, *added))
+        if has_data:
+            return _hidden(holder, name, added)
+    return Difference(
+        name,
+        f"{type(holder).__name__} replaces the attribute {name!r} with another, so the members could not use each "
+        f"other's snapshots. Return to the previous code. To rename it, {ADD_VERSION}. {_dismissal(name)}",
+        Severity.PROBLEM if is_still_assigned else Severity.MISFIT,
+    )
+
+
+def _removed(holder: Any, manifest: Manifest, name: str, value: Any) -> Difference:
+    """Describe a stored attribute that the class lacks. A rollback leaves one that no command has changed."""
+    if initial := manifest.sources.get(ATTRIBUTE + name):
+        has_data = initial != holder._attach().value_digest(value)
+    else:  # A default in the class body enters the state only when it is assigned.
+        has_data = name in manifest.sources and not was_initialized(name, manifest) and bool(value)
+    is_lost = has_data and name not in holder.__pyraft_schema__.uses.created
+    return _mismatch(holder, name, _undefined(name), Severity.PROBLEM if is_lost else Severity.ADVICE)
+
+
+def _retyped(
+    holder: Any, manifest: Manifest, name: str, stored: type, is_suspect: bool
+) -> Iterator[Difference]:
+    """Yield a difference if a release, rather than a command, has changed the type of an attribute."""
+    attributes = holder._attach()
+    initial = attributes.initial_types[name]
+    stored_key, own_key = _type_key(attributes, name, stored), _type_key(attributes, name, initial)
+    was_initial, is_new = stored_key in manifest.sources, own_key not in manifest.sources
+    if stored_key != own_key and (was_initial or (is_new and is_suspect)):
+        text = f"{name!r} has type {stored.__name__} in the snapshot but {initial.__name__} in the class"
+        yield _mismatch(holder, name, text, Severity.PROBLEM if was_initial and is_new else Severity.ADVICE)
+
+
+def _undefined(name: str) -> str:
+    return f"{name!r} is in the snapshot but the class does not define it"
+
+
+def _dismissal(name: str) -> str:
+    return f"If its data is no longer needed, put `{name} = None` in the class body"
+
+
+def _hidden(holder: Any, name: str, added: Sequence[str]) -> Difference:
+    return Difference(
+        name,
+        f"{type(holder).__name__} hides stored data: {_undefined(name)}, and it adds {[*added]}. Return to the "
+        f"previous code. To rename an attribute, {ADD_VERSION} with migrate(). {_dismissal(name)}",
+        Severity.HIDES_DATA,
+    )
+
+
+def _mismatch(holder: Any, name: str, text: str, severity: Severity) -> Difference:
+    is_retyped = name in holder._attach().initial_types
+    return Difference(
+        name,
+        f"the snapshot does not match this version of {type(holder).__name__}: {text}. The stored value was restored "
+        f"unchanged. If this server runs an older version, upgrade it. Otherwise {ADD_VERSION} whose migrate() "
+        "converts it. If all servers already run this code, a @command can convert or delete it"
+        + ("" if is_retyped else f". {_dismissal(name)}"),
+        severity,
+    )
+
+
+def discarded_attributes(stored: Collection[str], old: Any, new: Any) -> Iterator[Difference]:
+    """Yield the ``stored`` attributes that a migration has lost, unless it names them and no method needs them."""
+    schema, kept = new.__pyraft_schema__, dict(instance_attributes(new))
+    deleted = stored - old._attach().current(old).keys()
+    named = deleted | _named_by_migration(type(new))
+    for name in stored:
+        is_needed = schema.uses.requires(name)
+        if name in kept or _is_provided(type(new), name) or (name in named and not is_needed):
+            continue
+        advice = (
+            "Otherwise override the methods that read it"
+            if is_needed
+            else "To confirm that it is not needed, delete it from old in migrate()"
+        )
+        yield Difference(
+            name,
+            f"the migration to class version {schema.version} discards the attribute {name!r}"
+            f"{', which the class still uses' if is_needed else ''}. To keep it, define it in __init__ or copy "
+            f"it in migrate(). {advice}",
+            Severity.HIDES_DATA if is_needed and name not in named else Severity.ADVICE,
+        )
+
+
+def _is_provided(kind: type, name: str) -> bool:
+    """Return whether the class has a default, method or property of this name, rather than an empty slot."""
+    return hasattr(kind, name) and not isinstance(getattr(kind, name), MemberDescriptorType)
+
+
+def _named_by_migration(kind: type) -> set[str]:
+    """Return the names in ``migrate`` and in the methods that it names."""
+    members, named = [*effective_members(kind)], {"migrate"}
+    while more := mentioned_names(member for name, member in members if name in named) - named:
+        named |= more
+    return named
