@@ -347,7 +347,11 @@ def backups(request, tmp_path_factory):
         (Shop, "FailsToMigrate --accept migrate", ["failed None"]),
         (Shop, "without_source --strict", ["failed place"]),
         (Shop, "undeclared --strict", ["failed types"]),
-        (Shop, "WithClassVariable", ["warning python:Note"]),
+        (
+            Shop,
+            "WithClassVariable",
+            ["warning python:Note"] + ["warning types"] * (sys.version_info >= (3, 14)),
+        ),
         (Shop, "WithComprehension", ["warning python:Board.rows"]),
         (Shop, "Table", ["failed None"]),
         (Table, "Shop", ["failed None"]),
