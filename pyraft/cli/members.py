@@ -286,9 +286,11 @@ def add(options: Namespace) -> int:
 
 def set_voters(options: Namespace) -> int:
     """Take the cluster to the given voters, or only print the plan."""
-    from .serve import parse_members  # Import late: the other commands do not need the server's modules.
+    # Import late: the other commands do not need the server's modules.
+    from .serve import parse_members, warn_of_comments
 
     voters = parse_members(checked_text("the voters", ",".join(options.voters)), "the voters")
+    warn_of_comments(voters)
     if not voters:
         raise ExitError(USAGE, "the list of voters is empty; check for an unset variable")
     try:

@@ -30,7 +30,7 @@ from ..fsm import FSM
 from ..logstore._lmdb.directory import IDENTITY
 from ..runtime.durations import parse_seconds
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
-from .output import print_out, printable, strip_quotes
+from .output import print_out, print_safely, printable, strip_quotes
 from .process import STARTUP_LINE, ensure_temp_dir, on_hangup
 
 if TYPE_CHECKING:
@@ -66,8 +66,6 @@ def parse_members(text: str, name: str = "--members") -> dict[str, str]:
     # A list from a file may have one member per line.
     parts = (part.strip() for part in re.split("[,;\n]", text))
     for part in filter(None, parts):
-        if part.startswith("#"):
-            raise ExitError(USAGE, f"{name} cannot contain comments, got {part!r}. Remove it, or only its #")
         id, equals, address = map(str.strip, part.partition("="))
         if not equals or not id or not address or id in members:
             raise ExitError(
@@ -77,6 +75,17 @@ def parse_members(text: str, name: str = "--members") -> dict[str, str]:
             )
         members[id] = address
     return members
+
+
+def warn_of_comments(ids: Iterable[str]) -> None:
+    """Warn of each member that seems to be commented out. An id such as ``#1`` is valid, so this is no error."""
+    for id in ids:
+        if id.startswith("#"):
+            print_safely(
+                f"pyraft: warning: {id!r} counts as a voter, because # does not start a comment in a list of "
+                "members. If there is no such server, remove it from the list and from the cluster",
+                sys.stderr,
+            )
 
 
 class _LogFormatter(logging.Formatter):
@@ -185,6 +194,7 @@ def _open(options: Namespace) -> Server:
     from ..server import Rights, Server
 
     members = parse_members(options.members or "")
+    warn_of_comments(members)
     if members and options.join:
         raise ExitError(
             USAGE,

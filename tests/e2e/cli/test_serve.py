@@ -15,7 +15,7 @@ import pytest
 
 from pyraft import Config
 from pyraft.cli.exit_codes import USAGE, ExitError
-from pyraft.cli.main import make_parser
+from pyraft.cli.main import main, make_parser
 from pyraft.cli.serve import (
     _LogFormatter,
     _open,
@@ -27,6 +27,9 @@ from pyraft.cli.serve import (
 )
 from pyraft.configuration import Configuration
 from pyraft.errors import CorruptStoreError, StorageError, StoreFullError
+from tests.support.clusters import eventually
+from tests.support.ports import free_ports
+from tests.support.serve_processes import Process, is_ready
 from tests.support.terminals import in_terminal
 
 
@@ -158,10 +161,22 @@ def test_members_list_accepts_whitespace_newlines_and_quotes(text):
     assert parse_members(text) == {"n1": "10.0.0.1:7000", "n2": "10.0.0.2:7000"}
 
 
-@pytest.mark.parametrize("rest", [",#n2=b:1", "\n # n2=b:1", "\n# a remark"])
-def test_members_list_rejects_comments(rest):
-    with pytest.raises(ExitError, match="cannot contain comments"):
-        parse_members("n1=a:1" + rest)
+def test_members_list_rejects_a_remark():
+    with pytest.raises(ExitError, match=r"must list ID=HOST:PORT.*# a remark"):
+        parse_members("n1=a:1\n# a remark")
+
+
+def test_an_id_that_looks_like_a_comment_is_accepted_with_a_warning(tmp_path, capsys):
+    peer, port = free_ports(2)
+    server = Process(tmp_path, "#1", port, {"#1": peer})
+    server.start()
+    try:
+        eventually(lambda: is_ready(server) or server.process.poll(), "the server is ready or has failed")
+        assert server.log.read_text().count("'#1' counts as a voter") == 1
+        assert main(["members", "set", f"#1=127.0.0.1:{peer}", "--dry-run", "--servers", server.clients]) == 0
+        assert "'#1' counts as a voter" in capsys.readouterr().err
+    finally:
+        server.kill()
 
 
 def test_members_list_without_the_local_id_is_rejected(tmp_path):
