@@ -83,7 +83,7 @@ spec:
             matchLabels: {app: pyraft}
       containers:
         - name: pyraft
-          image: pyraft:0.5.0
+          image: pyraft:0.6.0
           command: [sh, -c]
           args:
             - |

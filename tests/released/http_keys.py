@@ -82,6 +82,7 @@ def query_store(leader: Server, session: int, found: Keys) -> None:
         ("GET", "/v1/keys/absent"),
         ("GET", "/v1/sessions/999999/news"),
         ("POST", "/v1/snapshot"),
+        ("POST", "/v1/migrate"),
     ]:
         found[f"{method} {path}"] |= set(key_paths(json.loads(request(leader, method, path))))
     conflict = request(leader, "PUT", "/v1/keys/text", b"", {"If-None-Match": "*"})

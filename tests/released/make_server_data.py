@@ -28,6 +28,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from pyraft import (
     FSM,
@@ -136,6 +137,40 @@ def read_shop(client: Client, names: tuple[str, ...]) -> list[Any]:
     return [*map(repr, client.call(ShopV2.everything).result()), *read_store(client, names)]
 
 
+class Bookings(SqliteFSM):
+    schema = "CREATE TABLE bookings (id INTEGER PRIMARY KEY, name TEXT, priority TEXT, hour INTEGER)"
+
+    @command
+    def book(self, name: str, priority: Priority, at: datetime) -> None:
+        self.db.execute("INSERT INTO bookings VALUES (NULL, ?, ?, ?)", (name, priority.value, at.hour))
+        if priority is Priority.EXPRESS:
+            with suppress(ValueError):
+                self.overbook()
+
+    @command
+    def overbook(self) -> None:
+        self.db.execute("INSERT INTO bookings (name) VALUES ('overbooked')")
+        raise ValueError("the row of a failed nested command must be undone")
+
+    @query
+    def rows(self) -> list[Any]:
+        return self.reader().execute("SELECT * FROM bookings ORDER BY id").fetchall()
+
+
+ZONES = {"in-snapshot": "Europe/Paris", "in-log": "Asia/Tokyo"}
+"""The first use of a time zone changes the manifest, so each round has its own."""
+
+
+def write_bookings(client: Client, name: str) -> None:
+    at = datetime(2024, 2, 29, 12, tzinfo=ZoneInfo(ZONES.get(name, "UTC")))
+    for priority in Priority:
+        client.call(Bookings.book, name, priority, at).result()
+
+
+def read_bookings(client: Client, names: tuple[str, ...]) -> list[Any]:
+    return [list(row) for row in client.call(Bookings.rows).result()]
+
+
 def write_store(client: Client, name: str) -> None:
     """Write a queue with an item in each state, and a key that holds the position of the delayed item."""
     queue = client.queue(name, max_attempts=1)
@@ -169,6 +204,7 @@ APPLICATIONS = {
     "sqlite": Application(Ledger, write_ledger, read_ledger),
     "replicated": Application(ShopV2, write_shop, read_shop, store=True),
     "queues": Application(Store, write_store, read_store),
+    "bookings": Application(Bookings, write_bookings, read_bookings),
 }
 
 
@@ -206,7 +242,7 @@ def serve(root: Path) -> None:
     server.raft.snapshot().result(TIMEOUT)
     server.raft.backup(root / "backup").result(TIMEOUT)
     released = {"backup": application.read(client, ROUNDS)}
-    if application.fsm is Ledger:
+    if application.fsm in (Ledger, Bookings):
         application.write(client, "in-checkpoint")
         checkpoint(server.raft)
         # What a power failure may leave: the database is synced only at a checkpoint.

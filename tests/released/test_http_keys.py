@@ -11,7 +11,7 @@ from tests.released.http_keys import collect
 
 RELEASES = [
     json.loads((Path(__file__).parent / f"http-{commit}.json").read_text())
-    for commit in ("3a9a34c", "f95b1a6c", "25136759")
+    for commit in ("3a9a34c", "f95b1a6c", "25136759", "f52ef072")
 ]
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import os
 import threading
 
 import pytest
 
 from pyraft import Client
+from pyraft.cli.main import main
 from pyraft.server.http.watch import Cursor, encode_cursor
 from tests.released.make_data import IDS, Server, write
+from tests.released.make_server_data import APPLICATIONS, ZONES
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.pacing import Pace
 from tests.support.ports import free_addresses, free_ports
@@ -45,7 +49,7 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["589908f", "f95b1a6c", "25136759"])
+@pytest.mark.parametrize("release", ["589908f", "f95b1a6c", "25136759", "f52ef072"])
 def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
     """Each client command is applied exactly once, whichever version the leader runs."""
     old, ports = code_of(release), free_ports(6)
@@ -79,6 +83,46 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
         for server in servers:
             server.kill()
     assert counted == list(range(len(counted)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["replicated", "bookings"])
+def test_members_with_a_manifest_stay_equal_and_healthy_during_an_upgrade(tmp_path, capsys, kind):
+    application, ports = APPLICATIONS[kind], free_ports(6)
+    old = f"{code_of('f52ef072')}{os.pathsep}{PROJECT}"  # The project supplies only the application.
+    members = dict(zip(IDS, ports[:3], strict=True))
+    servers = [Process(tmp_path, id, port, members, old) for id, port in zip(IDS, ports[3:], strict=True)]
+
+    def succeeds(*arguments):
+        capsys.readouterr()
+        return main([*arguments, "--servers", servers[0].clients]) == 0
+
+    def are_equal():
+        return succeeds("verify", "--json") and len(json.loads(capsys.readouterr().out)["digests"]) == 3
+
+    def write_under(leader, name):
+        eventually(lambda: all(map(is_ready, servers)), "the cluster is ready")
+        eventually(lambda: succeeds("members", "lead", leader), f"{leader} leads")
+        with Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as client:
+            application.write(client, name)
+        eventually(are_equal, "all members are compared and equal")
+
+    for server in servers:
+        server.command += ["--fsm", f"{application.fsm.__module__}:{application.fsm.__name__}"]
+        server.command += ["--store"] if application.store else []
+        server.start()
+    try:
+        write_under("n3", "before")
+        # An old leader changes the manifest for a new member, and then a new leader for an old member.
+        for server, leader, name in zip(servers, ["n3", "n1", "n1"], [*ZONES, "after"], strict=True):
+            server.kill()
+            server.code = PROJECT
+            server.start()
+            write_under(leader, name)
+        eventually(lambda: succeeds("status", "--strict"), "the cluster is healthy")
+    finally:
+        for server in servers:
+            server.kill()
 
 
 @pytest.mark.slow

@@ -11,15 +11,28 @@ from pathlib import Path
 import pytest
 
 from pyraft.store import commands, extensions
-from tests.released.make_server_data import APPLICATIONS, ROUNDS, TIMEOUT, make_server
+from pyraft.store.domain.machine import manifest_of
+from tests.released.make_server_data import APPLICATIONS, ROUNDS, TIMEOUT, ZONES, make_server
 from tests.released.make_store_data import apply
 from tests.support.ports import free_addresses
 
+RELEASES = {
+    "f95b1a6c": ["sqlite", "replicated", "queues"],
+    "25136759": ["sqlite", "replicated", "queues"],
+    "f52ef072": ["sqlite", "replicated", "queues", "bookings"],
+}
 
-@pytest.fixture(params=["f95b1a6c", "25136759"])
-def root(request, tmp_path, kind):
+
+def recorded_for(*kinds):
+    """Run a test for each of ``kinds``, with every release whose archive has it."""
+    cases = [(release, kind) for release in RELEASES for kind in kinds if kind in RELEASES[release]]
+    return pytest.mark.parametrize(("release", "kind"), cases)
+
+
+@pytest.fixture
+def root(release, tmp_path, kind):
     """Unpack the files of one kind of server, and return their folder."""
-    with tarfile.open(Path(__file__).parent / "data" / "server" / f"{request.param}.tar.xz") as tar:
+    with tarfile.open(Path(__file__).parent / "data" / "server" / f"{release}.tar.xz") as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(tmp_path, (one for one in tar if one.name.startswith(kind)))  # noqa: S202  (our own)
     return tmp_path / kind
@@ -35,6 +48,7 @@ def opened(root, source):
             raft.restore(root / "backup").result(TIMEOUT)
         recorded = json.loads((root / "released.json").read_text())
         assert APPLICATIONS[root.name].read(client, ROUNDS) == recorded[source]
+        assert not raft.status().problems
         yield raft, client
 
 
@@ -46,7 +60,7 @@ def started(root):
 
 
 @pytest.mark.parametrize("source", ["directory", "backup"])
-@pytest.mark.parametrize("kind", APPLICATIONS)
+@recorded_for(*APPLICATIONS)
 def test_state_is_complete_and_new_writes_survive_a_snapshot_and_a_restart(root, kind, source):
     application = APPLICATIONS[kind]
     with opened(root, source) as (raft, client):
@@ -61,17 +75,28 @@ def test_state_is_complete_and_new_writes_survive_a_snapshot_and_a_restart(root,
         assert application.read(client, ROUNDS) == after
 
 
-@pytest.mark.parametrize("kind", ["sqlite"])
-def test_a_database_that_lost_its_commits_after_the_checkpoint_recovers_them_from_the_log(root):
+@recorded_for("sqlite", "bookings")
+def test_a_database_that_lost_its_commits_after_the_checkpoint_recovers_them_from_the_log(root, kind):
+    last = {"sqlite": "in-log/é", "bookings": "in-log"}[kind]
     shutil.rmtree(root / "n1" / "state")
     (root / "state-at-checkpoint").rename(root / "n1" / "state")
 
     with opened(root, "directory") as (_, client):
-        assert APPLICATIONS["sqlite"].read(client, ROUNDS)[-1][1] == "in-log/é"
+        assert APPLICATIONS[root.name].read(client, ROUNDS)[-1][1] == last
+
+
+@recorded_for("bookings")
+def test_the_stored_manifest_is_kept(root):
+    with opened(root, "directory") as (raft, _):
+        manifest = raft.read(lambda sessions: manifest_of(sessions.fsm)).result(TIMEOUT)
+
+    # Neither the code nor the tables name these zones, so a new manifest would lack them.
+    assert {("zone", zone) for zone in ZONES.values()} <= manifest.active
 
 
 @pytest.mark.parametrize(("source", "names"), [("directory", ROUNDS), ("backup", ROUNDS[:1])])
 @pytest.mark.parametrize(("kind", "do"), [("queues", extensions.do), ("replicated", extensions.do_in_store)])
+@pytest.mark.parametrize("release", RELEASES)
 def test_delayed_and_dead_items_are_delivered_and_keep_their_attempt_limit(root, do, source, names):
     with opened(root, source) as (raft, client):
         for name in names:
