@@ -34,6 +34,7 @@ for pattern in 'python3.[1-9][0-9]' python3 python; do
     IFS=:
     for folder in $PATH; do
         for candidate in "${folder:-.}"/$pattern; do
+            [ -e "$candidate" ] || continue # a pattern without a match stays as it is
             if [ -z "$best" ] || test "${candidate##*.}" "$better" "${best##*.}"; then
                 works "$candidate" || continue
                 best=$candidate
