@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,7 +18,7 @@ from ..snapshots.base import SnapshotMeta
 from .cluster import EXIT_CODES, ClusterClient, exit_code_for
 from .entries import format_members
 from .exit_codes import CORRUPT, NOT_APPLIED, SUCCESS, USAGE, ExitError
-from .output import ProgressLine, confirm, format_size, print_json, print_out, printable
+from .output import ProgressLine, confirm, format_size, print_json, print_out, print_safely, printable
 
 _IDLE_TIMEOUT = 600.0
 """Seconds that a transfer may stall. A server may need minutes to write or load a state of many gigabytes."""
@@ -103,6 +104,8 @@ def restore(options: Namespace) -> int:
         response = client.upload_to_leader(cluster, endpoint, target, open_backup, size, _IDLE_TIMEOUT)
     if response.status >= 300:
         raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
+    if warning := response.headers.get("pyraft-warning"):
+        print_safely(printable(f"pyraft: warning: {warning}"), sys.stderr)
     if options.json:
         index, state_bytes = (0, size) if meta is None else (meta.index, meta.size)
         print_json({"file": options.file, "index": index, "bytes": state_bytes, "leader": leader_id})

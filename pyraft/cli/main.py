@@ -646,7 +646,7 @@ def _add_backups(add: _Add) -> None:
         "--class-version",
         type=_revision,
         metavar="N",
-        help="class version that the tables of an SQLite database belong to; required if the class has several",
+        help="class version that the tables of an SQLite database belong to (default: 1 if the class has several)",
     )
     restore.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
 

@@ -6,8 +6,8 @@ block the cluster, and a killed server leaves no file behind.
 A follower can forward an upload over the member port, because the leader's client port may be unreachable. It
 spools the upload and sends ``[1, "restore", its id, upload id, size, timeout]``. The leader fetches the backup
 with ``[1, "upload", upload id, offset]`` until it gets an empty chunk, restores it, and responds with
-``[outcome kind, error text, HTTP status or 0]``. With a class version, the request is named "import" and ends
-with that version, so that an older leader rejects it instead of ignoring the version.
+``[outcome kind, error text, HTTP status or 0]``, then a list of warnings. With a class version, the request is
+named "import" and ends with that version, so that an older leader rejects it instead of ignoring the version.
 """
 
 from __future__ import annotations
@@ -134,20 +134,20 @@ class BackupStreams:
         self._count += 1
         try:
             if forward == "false" or status.leader_id == status.id:
-                await self._restore(gateway, _body_chunks(request), size, timeout, version)
+                warnings = await self._restore(gateway, _body_chunks(request), size, timeout, version)
             else:
-                await self._forward(gateway, request, size, timeout, version)
+                warnings = await self._forward(gateway, request, size, timeout, version)
         except NotLeaderError:
             await _require_leader(gateway, request)
             raise
         finally:
             self._count -= 1
-        return Response(204)
+        return Response(204, headers={"pyraft-warning": "; ".join(warnings)} if warnings else {})
 
     async def _forward(
         self, gateway: Gateway, request: Request, size: int, timeout: float, version: int | None
-    ) -> None:
-        """Spool the upload, and have the leader fetch and restore it."""
+    ) -> list[str]:
+        """Spool the upload, have the leader fetch and restore it, and return the leader's warnings."""
         upload = os.urandom(16)
         with await asyncio.to_thread(self._new_file) as file:
             await self._receive(_body_chunks(request), size, file)
@@ -159,7 +159,7 @@ class BackupStreams:
                 verb = "restore" if version is None else "import"
                 rpc = pack([VERSION, verb, status.id, upload, file.tell(), timeout, version])
                 reply = gateway.raft.ask(status.leader_id or "", rpc, 2 * _MAX_RESTORE_SECONDS)
-                kind, text, http_status, *_ = unpack(await _await_in_term(gateway, reply, status.term))
+                kind, text, http_status, *rest = unpack(await _await_in_term(gateway, reply, status.term))
             except RaftError as error:
                 # Whichever side removes the upload first decides: without the end of the backup, the leader
                 # cannot restore it.
@@ -176,6 +176,7 @@ class BackupStreams:
             raise HttpError(http_status, f"leader {status.leader_id}: {text}")
         if kind != OK:
             ProposalOutcome(kind, text).result()  # Raises the leader's error.
+        return rest[0] if rest else []  # An older leader sends none.
 
     def handle_rpc(self, gateway: Gateway, fields: list[Any]) -> bytes:
         """Respond to another member's RPC about a forwarded upload. Blocks the RPC's own thread."""
@@ -190,23 +191,24 @@ class BackupStreams:
             case [1, "restore" | "import", str(member), bytes(upload), int(size), float(timeout), *rest]:
                 chunks, version = _fetch_chunks(gateway, member, upload), rest[0] if rest else None
                 try:
-                    asyncio.run(self._restore(gateway, chunks, size, timeout, version))
+                    warnings = asyncio.run(self._restore(gateway, chunks, size, timeout, version))
                 except HttpError as error:
                     return pack([OK, str(error), error.status])
                 except RaftError as error:
                     return pack([classify_error(error), str(error), 0])
-                return pack([OK, "", 0])
+                return pack([OK, "", 0, warnings])
         raise ConfigError("the forwarded upload was canceled")
 
     async def _restore(
         self, gateway: Gateway, chunks: AsyncIterator[bytes], size: int, timeout: float, version: int | None
-    ) -> None:
+    ) -> list[str]:
+        warnings: list[str] = []
         file = await asyncio.to_thread(self._new_file)
         restored: RaftFuture[None] | None = None
         try:
             await self._receive(chunks, size, file)
             file.seek(0)
-            restored = gateway.raft.restore(file, timeout=timeout, class_version=version)
+            restored = RaftInternals(gateway.raft).restore(file, timeout, version, warnings.append)
             await restored
         except SnapshotFailedError as error:
             is_intact = isinstance(error.__cause__, UnsupportedProtocolError | UpdateNeededError)
@@ -221,6 +223,7 @@ class BackupStreams:
                 file.close()
             else:  # The Raft server may still be reading the file after the request is canceled.
                 restored.add_done_callback(lambda _: file.close())
+        return warnings
 
     def _new_file(self) -> BinaryIO:
         try:

@@ -41,6 +41,7 @@ def open_database(
     source: Any,
     has_meta: bool,
     class_version: int | None,
+    warn: Callable[[str], None],
     check: Callable[[], None],
 ) -> Iterator[BinaryIO | None]:
     """Yield the database that ``Raft.restore`` imports from ``source``, or None to restore ``source`` as it is.
@@ -48,6 +49,7 @@ def open_database(
     Args:
         has_meta: Whether the caller has declared ``source`` to be a snapshot. Any state machine may use an
             SQLite file as its snapshot format.
+        warn: Receives a warning for the caller of the restore.
         class_version: As for ``Raft.restore``. See ``copy_database`` for the other arguments and the errors.
     """
     inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
@@ -72,14 +74,16 @@ def open_database(
             "file. Nothing was changed. Pass its path to pyraft restore or Raft.restore"
         )
     elif path is not None or needs_version:
-        prepare = partial(_settle_version, versions, class_version)
+        prepare = partial(_settle_version, versions, class_version, warn)
         with copy_database(path or source, directory, check, prepare) as copy:
             yield copy
     else:
         yield source
 
 
-def _settle_version(versions: list[int], stated: int | None, copy: sqlite3.Connection) -> None:
+def _settle_version(
+    versions: list[int], stated: int | None, warn: Callable[[str], None], copy: sqlite3.Connection
+) -> None:
     """Make the copy record one of the class's ``versions``, so that every member loads it as that version."""
     recorded, known = recorded_version(copy), ", ".join(map(str, versions))
     if recorded and stated and recorded != stated:
@@ -88,9 +92,13 @@ def _settle_version(versions: list[int], stated: int | None, copy: sqlite3.Conne
             f"data yourself, drop the table {METADATA} from the file"
         )
     if not (recorded or stated) and len(versions) > 1:
-        _refuse(
-            f"it does not record which class version ({known}) its data belongs to, and the wrong one would skip "
-            "or repeat a migration. State it with pyraft restore --class-version, or class_version="
+        unknown = f"does not record which class version ({known}) its data belongs to"
+        argument = "class_version= (pyraft restore --class-version)"
+        if 1 not in versions:
+            _refuse(f"it {unknown}, and the leader lacks the default, version 1. State it with {argument}")
+        warn(
+            f"the database {unknown}, so it is imported as version 1, and every migration will run on it. If it "
+            f"has a later version, import it again and state that with {argument}"
         )
     version = recorded or stated or versions[0]
     if version not in versions:

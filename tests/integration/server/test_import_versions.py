@@ -2,12 +2,14 @@
 
 import io
 import sqlite3
+import warnings
 from contextlib import closing
 
 import pytest
 
 from pyraft import ConfigError, Configuration, SnapshotFailedError
 from pyraft.snapshots.base import SnapshotMeta
+from tests.support.clusters import eventually
 from tests.support.http_clusters import agreed_leader, any_follower, send_http
 from tests.support.prices import SqlCents, SqlEuros, call, cli, deployed
 
@@ -39,7 +41,7 @@ def path(tmp_path):
         ("meta", "page_size = 65536"),
     ],
 )
-def test_a_class_with_several_versions_needs_the_version(tmp_path, form, pragma):
+def test_a_class_with_several_versions_defaults_to_version_1(tmp_path, form, pragma, recwarn):
     path = database(tmp_path / "prices.db", pragma)
     data = path.read_bytes()
 
@@ -51,14 +53,55 @@ def test_a_class_with_several_versions_needs_the_version(tmp_path, form, pragma)
 
     with deployed(tmp_path, SqlCents) as ([server], _):
         call(server, SqlCents.add_cents, 7)
-        for version, reason in ((None, "--class-version"), (3, "lacks class version 3")):
-            with pytest.raises(SnapshotFailedError, match=reason):
-                restore(version)
+        with pytest.raises(SnapshotFailedError, match="lacks class version 3"):
+            restore(3)
         assert call(server, SqlCents.cents) == 7
-        for version, cents in ((2, 500), (1, 50_000)):
+        for version, cents in ((1, 50_000), (2, 500), (None, 50_000)):
             restore(version)
             assert call(server, SqlCents.cents) == cents
+            warned = [each.filename for each in recwarn if "class_version=" in str(each.message)]
+            assert warned == ([] if version else [__file__])
     assert path.read_bytes() == data
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_a_migrated_cluster_imports_version_1_and_warns_each_caller(tmp_path, path, capsys, store):
+    def assert_migrated_again():
+        call(servers[0], SqlCents.add_cents, 1)
+        call(servers[1], SqlEuros.add, 1)
+        assert [call(server, SqlCents.cents) for server in servers] == [50_101] * 3
+        eventually(lambda: cli(servers[0], "status", "--strict") == 0, "the status is clean")
+
+    with deployed(tmp_path, SqlCents, SqlCents, SqlCents, store=store) as (servers, deploy):
+        if store:
+            servers[0].client().put("key", b"").result()
+        call(servers[0], SqlCents.add_cents, 7)
+        assert cli(servers[0], "restore", path, "--yes") == 0
+        assert "--class-version" in capsys.readouterr().err
+        assert_migrated_again()
+
+        response = send_http(any_follower(servers), "PUT", "/v1/backup?forward=true", path.read_bytes())
+        assert response.status == 204
+        assert "class_version=" in response.headers["pyraft-warning"]
+        deploy(2, SqlCents, store=store)
+        assert_migrated_again()
+
+        with warnings.catch_warnings(record=True, action="error", category=RuntimeWarning) as shown:
+            agreed_leader(servers).raft.restore(path).result()
+        assert any("class_version=" in str(each.message) for each in shown)
+        assert_migrated_again()
+        assert cli(servers[0], "verify") == 0
+
+
+def test_a_class_with_several_versions_but_not_the_first_needs_the_version(tmp_path, path):
+    class Third(OnlyCents, version=3, previous=OnlyCents):
+        def migrate(self, old):
+            pass
+
+    with deployed(tmp_path, Third) as ([server], _):
+        call(server, Third.add_cents, 7)
+        with pytest.raises(SnapshotFailedError, match="--class-version"):
+            server.raft.restore(path).result()
 
 
 def test_a_class_with_one_version_needs_none(tmp_path, path):
