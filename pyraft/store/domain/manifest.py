@@ -17,9 +17,10 @@ the call and the manifest, so every member decides alike, whatever its code. The
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from hashlib import sha256
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from ...errors import CommandFailedError, CommandTooLargeError, ConfigError
@@ -28,6 +29,11 @@ from ..codec import TOO_EARLY, TOO_LATE, UnknownCommandError, pack, unpack, unpa
 from .values import _EXTRA, _PRIVATE, _RESERVED, _UNSET, _tag_of
 
 Term = tuple[Any, ...]
+
+_Layout = tuple[list[tuple[str, Any, bytes]], list[str]]
+"""A record's marked fields, each as name, value and packed value, and the keys whose values have to be walked."""
+_CONTAINERS = frozenset({list, dict})
+_NOT_FIELDS = frozenset({_EXTRA, _PRIVATE, _UNSET})
 
 
 class Manifest(NamedTuple):
@@ -76,7 +82,7 @@ def describe_term(term: Term) -> str:
 
 def missing_terms(call: Call, active: Container[Term]) -> Iterator[Term]:
     """Yield the terms that ``call`` uses beyond ``active``."""
-    return (term for term in used_terms(call, active) if term not in active)
+    return filterfalse(active.__contains__, used_terms(call, active))
 
 
 def used_terms(call: Call, active: Container[Term]) -> Iterator[Term]:
@@ -86,7 +92,7 @@ def used_terms(call: Call, active: Container[Term]) -> Iterator[Term]:
         count -= 1
     yield "command", call.name, count
     if call.is_typed:
-        yield from _value_terms(call.arguments[:count], active)
+        yield from _Walk(call.arguments[:count], active).terms()
 
 
 def is_default(call: Call, position: int, active: Container[Term]) -> bool:
@@ -94,59 +100,110 @@ def is_default(call: Call, position: int, active: Container[Term]) -> bool:
     return position >= 0 and ("argument", call.name, position, pack(call.arguments[position])) in active
 
 
-def _value_terms(plain: Any, active: Container[Term]) -> Iterator[Term]:
-    """Yield the terms of an encoded value. Whatever is malformed is left to the decoder to reject."""
-    pending = [plain]
-    while pending:
-        value = pending.pop()
-        if type(value) is list:
-            pending += value
-        elif type(value) is dict:
-            tag = _tag_of(value)
-            if tag is None:
+class _Walk:
+    """A search for the terms of one encoded value. Whatever is malformed is left to the decoder to reject.
+
+    Every call pays for this, so it skips values that would only repeat terms. Never change the order in which
+    terms first appear, because a stored refusal names the first one that is missing.
+    """
+
+    def __init__(self, plain: Any, active: Container[Term]) -> None:
+        self._active = active
+        self._pending = [plain]
+        self._wrappers: set[str] = set()  # The keys seen so far whose terms do not depend on their content.
+        self._members: set[tuple[str, str | int]] = set()
+        self._zones: set[tuple[str, str]] = set()
+        self._layouts: dict[tuple[Any, ...], _Layout] = {}
+
+    def terms(self) -> Iterator[Term]:
+        pending, wrappers = self._pending, self._wrappers
+        while pending:
+            value = pending.pop()
+            if type(value) is not dict:
+                if type(value) is list:
+                    pending += value
+            elif len(value) != 1:
                 pending += value.values()
             else:
-                yield from _tagged_terms(tag, value[f"${tag}"], active, pending)
+                [key] = value
+                content = value[key]
+                if key in wrappers:
+                    pending.append(content)
+                elif not self._skip_repetition(key, content):
+                    yield from self._tagged_terms(key, _tag_of(value), content)
 
+    def _skip_repetition(self, key: Any, content: Any) -> bool:
+        """Return whether an earlier value had the same terms. If so, queue the values inside this one."""
+        if type(content) is not dict:
+            if type(content) is list:
+                return len(content) == 3 and type(content[2]) is str and (key, content[2]) in self._zones
+            return (key, content) in self._members and type(content) is not float  # 1.0 equals 1.
+        marks = content.get(_UNSET, ())
+        try:
+            defaults, inner = self._layouts[key, *content, type(marks), *marks]
+        except (KeyError, TypeError):
+            return False
+        for name, item, packed in defaults:
+            # Equality is not enough, because 0, 0.0 and False are different defaults.
+            if content[name] is not item and pack(content[name]) != packed:
+                return False
+        for name in inner:
+            self._pending.append(content[name])
+        return True
 
-def _tagged_terms(tag: str, content: Any, active: Container[Term], pending: list[Any]) -> Iterator[Term]:
-    """Yield the terms of ``{"$tag": content}`` itself, and add the values inside it to ``pending``."""
-    match tag, content:
-        case _ if ("codec", tag) in active:
-            yield "codec", tag
-            pending.append(content)
-        case "datetime" | "time", [_, _, str(zone)]:
-            yield "zone", zone
-        case "dict", dict():
-            pending += content.values()
-            with suppress(ConfigError, CommandTooLargeError):
-                pending += (unpack_request(key) for key in content if type(key) is bytes)
-        case _ if tag in _RESERVED:
-            pending.append(content)
-        case _, str() | 0:
-            yield "member", tag, content
-        case _, int():
-            yield from (("member", tag, 1 << bit) for bit in range(64) if abs(content) >> bit & 1)
-        case _, dict() if all(type(name) is str for name in content):
-            yield from _record_terms(tag, content, active, pending)
-        case _:
-            yield "codec", tag
+    def _tagged_terms(self, key: Any, tag: str | None, content: Any) -> Iterable[Term]:
+        """Return the terms of ``{key: content}`` itself, and queue the values inside it."""
+        match tag, content:
+            case None, _:
+                self._pending.append(content)
+            case _ if ("codec", tag) in self._active:
+                self._wrappers.add(key)
+                self._pending.append(content)
+                return [("codec", tag)]
+            case "datetime" | "time", [_, _, str(zone)]:
+                self._zones.add((key, zone))
+                return [("zone", zone)]
+            case "dict", dict():
+                self._pending += content.values()
+                with suppress(ConfigError, CommandTooLargeError):
+                    self._pending += (unpack_request(each) for each in content if type(each) is bytes)
+            case _ if tag in _RESERVED:
+                if tag not in ("datetime", "time", "dict"):
+                    self._wrappers.add(key)
+                self._pending.append(content)
+            case _, str() | 0:
+                self._members.add((key, content))
+                return [("member", tag, content)]
+            case _, int():
+                self._members.add((key, content))
+                bits = range(content.bit_length())
+                return [("member", tag, 1 << bit) for bit in bits if abs(content) >> bit & 1]
+            case _, dict() if {str}.issuperset(map(type, content)):
+                return self._record_terms(key, content)
+            case _:
+                return [("codec", tag)]
+        return ()
 
-
-def _record_terms(
-    tag: str, content: dict[str, Any], active: Container[Term], pending: list[Any]
-) -> Iterator[Term]:
-    yield "record", tag, *sorted(content.keys() - {_EXTRA, _PRIVATE, _UNSET})
-    marks = content.get(_UNSET)
-    for position, (name, item) in enumerate(content.items()):
-        if name not in (_EXTRA, _PRIVATE, _UNSET):
-            if type(marks) is list and position in marks:
-                default = "default", tag, name, pack(item)
-                if default in active or ("field", tag, name) not in active:
-                    yield default
-                    continue
-            yield "field", tag, name
-        pending.append(item)
+    def _record_terms(self, key: str, content: dict[str, Any]) -> Iterator[Term]:
+        tag, marks = key[1:], content.get(_UNSET, ())
+        yield "record", tag, *sorted(content.keys() - _NOT_FIELDS)
+        defaults, inner = [], []
+        for position, (name, item) in enumerate(content.items()):
+            if name not in _NOT_FIELDS:
+                if type(marks) is list and position in marks:
+                    packed = pack(item)
+                    defaults.append((name, item, packed))
+                    default = "default", tag, name, packed
+                    if default in self._active or ("field", tag, name) not in self._active:
+                        yield default
+                        continue
+                yield "field", tag, name
+            self._pending.append(item)
+            if name != _UNSET:
+                inner.append(name)
+        # Malformed marks may have terms of their own.
+        if type(marks) in (list, tuple) and _CONTAINERS.isdisjoint(map(type, marks)):
+            self._layouts[key, *content, type(marks), *marks] = defaults, inner
 
 
 def pack_manifests(manifests: Mapping[int, Manifest]) -> bytes:

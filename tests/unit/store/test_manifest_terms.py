@@ -1,0 +1,69 @@
+"""The terms of a call are those that release 0.5.0 finds, in the same order, but without the repetitions."""
+
+from random import Random
+
+import pytest
+from msgpack import ExtType, Timestamp
+
+from pyraft.store.calls import Call
+from pyraft.store.codec import pack, unpack
+from pyraft.store.domain.manifest import missing_terms, used_terms
+from tests.support import manifest_walk
+
+ATOMS = [None, 0, 0.0, -0.0, False, 1, 1.0, True, -5, 2**64 - 1, "", "a", "UTC", b"a"]
+ATOMS += [ExtType(1, b""), Timestamp(1)]
+KEYS = ["$A", "$A", "$A", "$B", "$datetime", "$time", "$dict", "$Decimal", "$tuple", "$", "a", 1, b"$A"]
+FIELDS = ["a", "b", "c", "a", "b", "c", "(extra)", "(private)", 0, pack({"$B": "key"}), b"\xc1"]
+
+
+def generate(random, depth):
+    """Return an encoded value, which is often malformed."""
+    if depth == 0 or random.random() < 0.2:
+        return random.choice(ATOMS)
+    items = [generate(random, depth - 1) for _ in range(3)]
+    record = dict(zip(random.sample(FIELDS, random.randrange(4)), items, strict=False))
+    marks = random.choice([[0], [0, 1], ["a", 2], ["a"], "a", [], items, items[0]])
+    marked = record | {"(unset)": marks}
+    content = random.choice([record, marked, marked, items, items[0], [*items[:2], "UTC"]])
+    return {random.choice(KEYS): content} if random.random() < 0.85 else content
+
+
+def vary(random, value):
+    """Return a value that is nearly the same, because the walk could mistake it for a repetition."""
+    if random.random() < 0.1:
+        return generate(random, random.randrange(2))
+    if type(value) is list:
+        return [vary(random, item) for item in value]
+    if type(value) is dict:
+        keys = list(value) if random.random() < 0.9 else reversed(value)
+        return {key: vary(random, value[key]) for key in keys}
+    return value
+
+
+def first_appearances(terms):
+    return [repr(term) for term in dict.fromkeys(terms)]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_generated_calls_use_and_miss_the_released_terms(seed):
+    random = Random(seed)
+    for _ in range(300):
+        value = generate(random, random.randint(1, 3))
+        call = Call("f", unpack(pack([vary(random, value) for _ in range(12)])), is_typed=True)
+        active = {("field", "A", name) for name in "abc" if random.random() < 0.5}
+        active |= {("codec", tag) for tag in ("B", "time") if random.random() < 0.1}
+        for _ in range(3):
+            used = list(dict.fromkeys(manifest_walk.used_terms(call, active)))
+            missing = [term for term in used if term not in active]
+            assert first_appearances(used_terms(call, active)) == first_appearances(used), call
+            assert first_appearances(missing_terms(call, active)) == first_appearances(missing), call
+            active |= {term for term in missing if random.random() < 0.5}
+
+
+def test_similar_records_yield_their_terms_once():
+    def terms(count):
+        common = {"note": "none", "unit": {"$Unit": "KG"}, "at": {"$time": ["", 0, "UTC"]}, "(unset)": [0]}
+        lines = [{"$Line": common | {"price": {"$Decimal": str(n)}}} for n in range(count)]
+        return list(used_terms(Call("place", unpack(pack([lines])), is_typed=True), ()))
+
+    assert terms(20) == terms(1)
