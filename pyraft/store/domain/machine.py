@@ -60,6 +60,7 @@ _log = logging.getLogger(__name__)
 
 _ATOMS = (type(None), bool, int, float, str, bytes)
 _direct_calls = count(1)
+_MAX_CHECKED_CALLS, _MAX_CHECKED_BYTES = 1024, 16 * 1024  # At most 16 MiB in all.
 
 
 class Machine(Protocol):
@@ -87,6 +88,7 @@ class Bookkeeping(ABC):
         has_executed: Whether ``execute`` of a version above 1 has applied an entry, which names no version.
         manifests: The manifests that ``Sessions`` has applied, by class version.
         usable: The active terms that this code has, for the class version of the state if that has a manifest.
+        checked: Encoded calls that are on their way to the log, each with a set that has all of its terms.
         differences: How this code does not fit the state.
     """
 
@@ -102,6 +104,7 @@ class Bookkeeping(ABC):
         self.has_executed = False
         self.manifests: dict[int, Manifest] = {}
         self.usable: dict[int, frozenset[Term]] = {}
+        self.checked: dict[bytes, frozenset[Term]] = {}
         self.differences: list[Difference] = []
 
     @abstractmethod
@@ -127,11 +130,14 @@ class Bookkeeping(ABC):
             found += unversioned_migration(own, manifest if own is schema else None)
         if manifest is not None:
             found += manifest_differences(schema, manifest)
-            usable[schema.version] = manifest.active.difference(lacking_terms(schema, manifest.active))
+            lacking = lacking_terms(schema, manifest.active)
+            # ``checked`` saves a walk only if this is the manifest's own set.
+            usable[schema.version] = manifest.active.difference(lacking) if lacking else manifest.active
         for difference in found:
             if difference.text not in (known.text for known in self.differences):
                 _log.warning("%s", difference.text)
         self.differences, self.usable = found, usable
+        self.checked.clear()
 
     def problems(self) -> list[str]:
         """Return the differences that the status reports. Thread-safe."""
@@ -500,16 +506,23 @@ def check_data_is_visible(fsm: Any) -> None:
             raise UpdateNeededError(difference.text)
 
 
-def unusable_terms(owner: Machine, call: Call) -> Iterator[Term]:
+def unusable_terms(owner: Machine, call: Call, data: bytes = b"") -> Iterator[Term]:
     """Yield what ``call`` uses that is not active or that this code lacks. Thread-safe.
 
-    Nothing is yielded without a manifest, or if the class version alone decides about the call.
+    Nothing is yielded without a manifest, or if the class version alone decides about the call. With ``data``,
+    its encoding, a call that passes is not checked again when this member applies it under the same manifest.
     """
     schema = holder_of(owner).__pyraft_schema__
     usable = owner._replicated.usable.get(schema.version)
     is_migration = call.name == MIGRATE and call.is_typed
     if usable is not None and not is_migration and schema.compatible_with <= call.version <= schema.version:
-        yield from missing_terms(call, usable)
+        term, checked = None, owner._replicated.checked
+        for term in missing_terms(call, usable):
+            yield term
+        if term is None and call.is_typed and 0 < len(data) <= _MAX_CHECKED_BYTES:
+            if len(checked) >= _MAX_CHECKED_CALLS:
+                checked.clear()  # Some calls never reach the log.
+            checked[bytes(data)] = usable
 
 
 def _check_manifest(manifest: Manifest, version: int, call: Call, log: Log) -> None:
@@ -586,7 +599,9 @@ def _run_command(owner: Machine, holder: Machine, call: Call, log: Log) -> Any:
     bookkeeping, version = holder._replicated, holder.__pyraft_schema__.version
     spec = find_method(type(holder), call.name, "command")
     if (manifest := owner._replicated.manifests.get(version)) is not None:
-        _check_manifest(manifest, version, call, log)
+        checked = owner._replicated.checked
+        if not checked or checked.pop(bytes(log.data), None) is not manifest.active:
+            _check_manifest(manifest, version, call, log)
         call = _without_defaults(call, spec, manifest)
     try:
         arguments = decode_at(owner._replicated.cluster_version, partial(_arguments, holder), call)

@@ -1,13 +1,16 @@
 """The terms of a call are those that release 0.5.0 finds, in the same order, but without the repetitions."""
 
+from decimal import Decimal
 from random import Random
 
 import pytest
 from msgpack import ExtType, Timestamp
 
-from pyraft.store.calls import Call
+from pyraft import CommandFailedError, Log, Replicated, command
+from pyraft.store.calls import Call, decode_call, encode_call
 from pyraft.store.codec import pack, unpack
-from pyraft.store.domain.manifest import missing_terms, used_terms
+from pyraft.store.domain.machine import adopt_manifests, unusable_terms
+from pyraft.store.domain.manifest import Manifest, missing_terms, pack_manifests, used_terms
 from tests.support import manifest_walk
 
 ATOMS = [None, 0, 0.0, -0.0, False, 1, 1.0, True, -5, 2**64 - 1, "", "a", "UTC", b"a"]
@@ -67,3 +70,37 @@ def test_similar_records_yield_their_terms_once():
         return list(used_terms(Call("place", unpack(pack([lines])), is_typed=True), ()))
 
     assert terms(20) == terms(1)
+
+
+class Till(Replicated):
+    @command
+    def pay(self, amount: Decimal):
+        pass
+
+
+PAY = frozenset({("command", "pay", 1)})
+
+
+def admit(till, amount):
+    data = encode_call(Till.pay, Decimal(amount))
+    list(unusable_terms(till, decode_call(data), data))
+    return data
+
+
+def test_an_admitted_call_is_judged_by_the_manifest_at_its_entry():
+    adopt_manifests(till := Till(), pack_manifests({1: Manifest(active=PAY)}))
+    early = admit(till, 1)
+    late_record = dict(till._replicated.checked)
+    adopt_manifests(till, pack_manifests({1: Manifest(retired=PAY)}))
+    till._replicated.checked.update(late_record)  # The gateway's thread may finish its check only now.
+    for data in (early, admit(till, 2)):
+        with pytest.raises(CommandFailedError, match="no longer has"):
+            till.apply(Log(1, data=data))
+
+
+def test_admitted_calls_that_are_never_applied_take_bounded_memory():
+    adopt_manifests(till := Till(), pack_manifests({1: Manifest(active=PAY)}))
+    for amount in range(1100):
+        admit(till, amount)
+    assert admit(till, "9" * 20_000) not in till._replicated.checked
+    assert 0 < len(till._replicated.checked) <= 1024

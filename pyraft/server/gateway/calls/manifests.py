@@ -81,8 +81,8 @@ class Manifests:
         """Try to activate what the commands use. Return None if they use nothing new."""
         if not self.is_enabled:
             return None
-        calls = filter(None, (call_in(self._owner, command) for command in commands))
-        new = [call for call in calls if any(unusable_terms(self._owner, call))]
+        calls = ((call_in(self._owner, command), command) for command in commands)
+        new = [call for call, data in calls if call and any(unusable_terms(self._owner, call, data))]
         return self.update(0, new) if new else None
 
     def refusal(self, command: bytes) -> bytes | None:
@@ -90,7 +90,7 @@ class Manifests:
         call, manifest = call_in(self._owner, command), self.current
         if call is None or manifest is None:
             return None
-        version, terms = class_versions(self._owner)[0], unusable_terms(self._owner, call)
+        version, terms = class_versions(self._owner)[0], unusable_terms(self._owner, call, command)
         if call.version > version and call.name != MIGRATE:  # It would run after its own migration.
             manifest = manifest_of(self._owner, call.version) or Manifest()
             terms = missing_terms(call, manifest.active)
