@@ -23,7 +23,7 @@ from typing import Any, BinaryIO
 
 from .._addresses import is_wildcard_host
 from ..configuration import Server
-from ..errors import NotDeliveredError, RaftError, TransportError
+from ..errors import RaftError, TransportError
 from ..messages import (
     AppendEntriesResponse,
     InstallSnapshotRequest,
@@ -95,7 +95,7 @@ class DualTransport(TcpTransport):
             started = self._runtime.now()
             try:
                 response = super().call(peer, request, timeout)
-            except NotDeliveredError as error:
+            except TransportError as error:
                 if not isinstance(error.__cause__, _TcpDeclinedError):
                     raise
                 timeout = max(round(timeout - (self._runtime.now() - started), 2), 0.01)

@@ -128,6 +128,7 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
             raise UnsupportedProtocolError(
                 f"{label}: the peer does not support this RPC, according to earlier attempts"
             )
+        may_have_arrived = False
         try:
             try:
                 response = self._exchange(
@@ -141,9 +142,11 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
                 # succeeds or fails with a different error.
                 if isinstance(request, AskRequest) and request.data:
                     raise self._lost_request_error(pool, call, request, deadline) from None
+                may_have_arrived = True
                 response = self._exchange(pool, call, data, deadline, fresh=True)
         except NotConnectedError as error:
-            raise self._not_connected(label, error.cause, timeout) from error.cause
+            failure = self._not_connected(label, error.cause, timeout)
+            raise (TransportError(str(failure)) if may_have_arrived else failure) from error.cause
         except TimeoutError as error:
             raise TransportError(f"{label}: no response within {timeout:g} s") from error
         except PeerClosedError as error:
