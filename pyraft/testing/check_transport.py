@@ -41,6 +41,7 @@ from .conformance.transport import (
     peer_close_fails_calls,
     peer_close_fails_pipelines,
 )
+from .conformance.transport_delivery import DELIVERY_CONTRACTS
 from .conformance.transport_pair import (
     _EVENT_TIMEOUT,
     _SHORT_TIMEOUT,
@@ -65,7 +66,8 @@ def check_transport(make_pair: MakePair) -> None:
     Every field of every message must arrive intact. The contracts also cover timeouts, errors, ordering,
     messages of 3 MiB, and threads: none may start before ``serve`` or outlive ``close``. Snapshots are skipped
     unless the transport overrides ``install_snapshot``, and ``AskRequest`` unless it sets ``carries_questions``.
-    A transport needs no connections: it may notice a closed peer only when a timeout expires.
+    A transport needs no connections: it may notice a closed peer only when a timeout expires. A request that
+    has reached the handler must never fail with ``NotDeliveredError``.
 
     Args:
         make_pair: A callable that returns two new transports that are not serving yet. Each must already know
@@ -369,5 +371,6 @@ CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
     closed_transport_rejects_calls,
     forgotten_peer_can_be_called_again,
     close_stops_all_threads,
+    *DELIVERY_CONTRACTS,
     *SNAPSHOT_CONTRACTS,
 )

@@ -1,0 +1,145 @@
+"""The contracts of ``check_transport`` for requests that fail after they have reached the peer's handler."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from io import BytesIO
+from typing import get_args
+
+from ...errors import NotDeliveredError, RaftError, TransportError
+from ...messages import AskRequest, InstallSnapshotRequest, Request
+from ...transport.base import SnapshotSource, Transport
+from ...transport.bytes_transport import BytesTransport
+from .fields import samples
+from .transport import _snapshot
+from .transport_pair import _SHORT_TIMEOUT, _BackgroundCall, _Pair, _RecordedPipeline
+
+_TIMEOUT = 0.4
+"""The timeout of each request, in seconds. A request that never arrives, as on a busy machine, is not judged."""
+_RAW_REQUEST = b"check_transport"
+_RAW, _SNAPSHOT, _PIPELINED = "BytesTransport.request()", "a snapshot", "a pipelined request"
+
+
+class _Requests:
+    """One request of each kind, which the peer's handler receives and then rejects or leaves unanswered."""
+
+    def __init__(self, pair: _Pair, is_rejected: bool) -> None:
+        self._pair = pair
+        self._is_rejected = is_rejected
+        self._arrived: set[str] = set()
+        self._arrival = threading.Condition()
+        self._released = threading.Event()
+        self._senders: dict[str, Callable[[], object]] = {_PIPELINED: self._send_pipelined}
+        for kind in get_args(Request):
+            if kind is not AskRequest or pair.a.carries_questions:
+                request = replace(samples(kind)[0], header=pair.header)
+                self._senders[kind.__name__] = partial(pair.a.call, pair.peer, request, _TIMEOUT)
+        if pair.sends_snapshots:
+            self._senders[_SNAPSHOT] = lambda: pair.a.install_snapshot(
+                pair.peer, _snapshot(pair, 1), BytesIO(b"x"), _TIMEOUT, lambda: False
+            )
+        if isinstance(pair.a, BytesTransport) and isinstance(pair.b, BytesTransport):
+            # call() has its own timer and error frames, which usually hide what request() raises.
+            listen = pair.b.listen
+            vars(pair.b)["listen"] = lambda handler: listen(partial(self._receive_bytes, handler))
+            self._senders[_RAW] = partial(pair.a.request, pair.peer.address, _RAW_REQUEST, _TIMEOUT)
+
+    def check(self, interrupt: Callable[[], None] = lambda: None) -> None:
+        """Send the requests, call ``interrupt`` once they have arrived, and check the errors of their senders."""
+        handler = self._pair.serve(lambda request: self._pair.granted())
+        self._pair.vote()  # A transport may mistake the failure of a reused connection for a stale connection.
+        handler.respond, handler.on_snapshot = self._receive, self._receive_snapshot
+        calls = {name: _BackgroundCall(send) for name, send in self._senders.items()}
+        with self._arrival:
+            self._arrival.wait_for(lambda: self._arrived >= calls.keys(), _TIMEOUT)
+        interruption = _BackgroundCall(interrupt)
+        errors = {name: _error_of(call) for name, call in calls.items()}
+        self._released.set()
+        interruption.result()
+        wrong = [
+            name
+            for name, error in errors.items()
+            if name in self._arrived and isinstance(error, NotDeliveredError | ConnectionRefusedError)
+        ]
+        assert not wrong, (
+            f"{', '.join(wrong)} reached the peer's handler, but the sender got {errors[wrong[0]]!r}. That error "
+            "allows a retry, which can apply a forwarded command twice. Raise TransportError instead"
+        )
+
+    def _send_pipelined(self) -> None:
+        stream = _RecordedPipeline(self._pair)
+        stream.send(self._pair.append(1))
+        if isinstance(event := stream.events.get(timeout=_TIMEOUT), RaftError):
+            raise event
+
+    def _record(self, name: str) -> None:
+        with self._arrival:
+            self._arrived.add(name)
+            self._arrival.notify()
+
+    def _hold(self, name: str) -> TransportError:
+        self._record(name)
+        if (
+            not self._is_rejected
+        ):  # The limit is for a transport that runs the handler on the sender's thread.
+            self._released.wait(_TIMEOUT + _SHORT_TIMEOUT)
+        return TransportError("boom 42")
+
+    def _receive(self, request: Request) -> RaftError | None:
+        self._record(_PIPELINED if getattr(request, "prev_log_entry", 0) == 1 else type(request).__name__)
+        return RaftError("boom 42") if self._is_rejected else None
+
+    def _receive_snapshot(self, request: InstallSnapshotRequest, source: SnapshotSource) -> RaftError:
+        source.read(1)
+        return self._hold(_SNAPSHOT)
+
+    def _receive_bytes(self, handler: Callable[[bytes], bytes], data: bytes) -> bytes:
+        if data == _RAW_REQUEST:
+            raise self._hold(_RAW)
+        return handler(data)
+
+
+def _error_of(call: _BackgroundCall[object]) -> BaseException | None:
+    try:
+        call.result()
+    except BaseException as error:  # Closing a transport that uses asyncio may raise CancelledError.
+        return error
+    return None
+
+
+def timeout_does_not_deny_delivery(pair: _Pair) -> None:
+    """A request that reached the handler and then timed out does not fail with NotDeliveredError."""
+    _Requests(pair, is_rejected=False).check()
+
+
+def handler_error_does_not_deny_delivery(pair: _Pair) -> None:
+    """A request whose handler failed does not fail with NotDeliveredError."""
+    _Requests(pair, is_rejected=True).check()
+
+
+def peer_close_does_not_deny_delivery(pair: _Pair) -> None:
+    """A request that reached the handler before the peer closed does not fail with NotDeliveredError."""
+    _Requests(pair, is_rejected=False).check(pair.b.close)
+
+
+def close_does_not_deny_delivery(pair: _Pair) -> None:
+    """A request that reached the handler before its sender closed does not fail with NotDeliveredError."""
+    _Requests(pair, is_rejected=False).check(pair.a.close)
+
+
+def forget_does_not_deny_delivery(pair: _Pair) -> None:
+    """A request that reached the handler before forget() disconnected it does not fail with NotDeliveredError."""
+    if type(pair.a).forget is not Transport.forget:
+        _Requests(pair, is_rejected=False).check(partial(pair.a.forget, pair.peer))
+
+
+DELIVERY_CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
+    timeout_does_not_deny_delivery,
+    handler_error_does_not_deny_delivery,
+    peer_close_does_not_deny_delivery,
+    close_does_not_deny_delivery,
+    forget_does_not_deny_delivery,
+)

@@ -1,0 +1,84 @@
+"""check_transport() detects a transport that reports a delivered request as not delivered."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from pyraft.errors import NotDeliveredError, TransportError
+from pyraft.messages import AskRequest
+from pyraft.testing import check_transport
+from pyraft.testing.conformance import transport_delivery as delivery
+from pyraft.transport import BytesTransport, InmemNetwork, InmemTransport
+from tests.sim.conformance.check_modules import set_in_all
+
+
+class DeniesQuestions(InmemTransport):
+    def call(self, peer, request, timeout):
+        try:
+            return super().call(peer, request, timeout)
+        except TransportError as error:
+            if isinstance(request, AskRequest):
+                raise NotDeliveredError(str(error)) from error
+            raise
+
+    def forget(self, peer):
+        self.close()
+
+
+class DeniesStreams(InmemTransport):
+    def pipeline(self, peer, on_reply, on_error):
+        return super().pipeline(peer, on_reply, lambda error: on_error(NotDeliveredError(str(error))))
+
+    def install_snapshot(self, *arguments):
+        try:
+            return super().install_snapshot(*arguments)
+        except TransportError as error:
+            raise NotDeliveredError(str(error)) from error
+
+
+def assert_violates(monkeypatch, contract, kind, make_network, text):
+    def pair():
+        network = make_network()
+        return kind(network, "a:1"), kind(network, "b:1")
+
+    set_in_all(monkeypatch, "CONTRACTS", (contract,))
+    with pytest.raises(AssertionError, match=f"{text} reached the peer's handler"):
+        check_transport(pair)
+
+
+@pytest.mark.parametrize("contract", delivery.DELIVERY_CONTRACTS)
+def test_every_failure_of_a_call_is_checked(monkeypatch, contract):
+    assert_violates(monkeypatch, contract, DeniesQuestions, InmemNetwork, "AskRequest")
+
+
+def test_pipelines_and_snapshots_are_checked(monkeypatch):
+    contract = delivery.handler_error_does_not_deny_delivery
+    assert_violates(monkeypatch, contract, DeniesStreams, InmemNetwork, "a pipelined request, a snapshot")
+
+
+@pytest.mark.parametrize(
+    ("contract", "caught", "raised"),
+    [
+        (delivery.timeout_does_not_deny_delivery, TimeoutError, NotDeliveredError),
+        (delivery.handler_error_does_not_deny_delivery, TransportError, ConnectionRefusedError),
+    ],
+)
+def test_the_request_method_of_a_bytes_transport_is_checked(monkeypatch, contract, caught, raised):
+    class Denies(BytesTransport):
+        def __init__(self, handlers, address):
+            self.handlers, self.local_address = handlers, address
+
+        def listen(self, handler):
+            self.handlers[self.local_address] = handler
+
+        def request(self, address, data, timeout):
+            try:
+                return threads.submit(self.handlers[address], data).result(timeout)
+            except caught as error:
+                raise raised("no response") from error
+
+        def close(self):
+            pass
+
+    with ThreadPoolExecutor(16) as threads:
+        assert_violates(monkeypatch, contract, Denies, dict, r"request\(\)")
