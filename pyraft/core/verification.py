@@ -61,6 +61,11 @@ class _Expected:
         self.reached: RaftFuture[int] = RaftFuture(node.runtime)
         self.response: RaftFuture[Message] = RaftFuture(node.runtime)
 
+    def is_misjudged(self, verdict: Verification) -> bool:
+        """Return whether an older leader took this state, with and without ``Sessions``, for two states."""
+        own = self.response.result() if self.response.done() else {}
+        return {own.get("digest"), own.get("without_sessions")} == set(verdict.digests.values())
+
 
 class _Run:
     """One verification on the leader. Callers with the same timeout share it until its marker is proposed."""
@@ -306,8 +311,10 @@ class Verifier:
             case {"step": "collect", "token": str(token), "index": int(index), "seconds": float(seconds)}:
                 return self._collect(token, index, self._runtime.now() + seconds)
             case {"step": "verdict", "token": str(token), "result": dict(result)}:
-                if token in self._expected:  # Otherwise the verdict is about the state before a restart.
-                    self._record(_decode(result))
+                # Without the token, the verdict is about the state before a restart.
+                expected, verdict = self._expected.get(token), _decode(result)
+                if expected is not None and not expected.is_misjudged(verdict):
+                    self._record(verdict)
                 return {}
         return {"unchecked": "its version of pyraft does not recognize the request"}
 
@@ -362,9 +369,9 @@ class Verifier:
     def _hash(self, expected: _Expected, compute: Callable[[], bytes], schema: str) -> None:
         try:
             digest = compute()
-            if len(digest) > _MAX_DIGEST_BYTES:
-                digest = hashlib.sha256(digest).digest()
-            response: Message = {"digest": digest.hex(), "schema": schema}
+            response: Message = {"digest": _encode_digest(digest), "schema": schema}
+            if (inner := getattr(digest, "without_sessions", None)) is not None:
+                response["without_sessions"] = _encode_digest(inner)
         except BaseException as error:
             response = self._digest_failure(error)
         self._finish_hash(expected, response)
@@ -400,9 +407,19 @@ def _comparable_digests(responses: dict[str, Message]) -> dict[str, str]:
     """Return the digests of the largest group of members whose states have the same layout."""
     schemas = [response.get("schema") for response in responses.values()]
     common = max(schemas, key=schemas.count, default=None)
-    return {
-        id: str(response["digest"]) for id, response in responses.items() if response.get("schema") == common
+    group = {id: response for id, response in responses.items() if response.get("schema") == common}
+    digests = {id: str(response["digest"]) for id, response in group.items()}
+    # ``Sessions`` changes the digest even while it is unused. Translating by value also covers older members.
+    unwrapped = {
+        digests[id]: response["without_sessions"]
+        for id, response in group.items()
+        if response.get("without_sessions") in digests.values()
     }
+    return {id: unwrapped.get(digest, digest) for id, digest in digests.items()}
+
+
+def _encode_digest(digest: bytes) -> str:
+    return (hashlib.sha256(digest).digest() if len(digest) > _MAX_DIGEST_BYTES else digest).hex()
 
 
 def find_differing(digests: dict[str, str], configuration: Configuration) -> tuple[tuple[str, ...], bool]:
