@@ -48,6 +48,7 @@ from .apply.replay import RecordFile
 from .cluster_filter import ClusterFilter
 from .context import NodeContext
 from .coordination.coordinator import Coordinator
+from .coordination.session_support import SessionSupport
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
 from .divergence_monitor import DivergenceMonitor, check_previous_stop, record_stop
 from .forwarding.commands import CommandForwarder
@@ -182,7 +183,14 @@ class Node:
         self.verifier = Verifier(self.context)
         self.coordinator = Coordinator(self.context, self.verifier)
         self.forwarder = CommandForwarder(self.context)
-        self._channels = (self.forwarder.channel, self.verifier.channel, self.coordinator.channel)
+        sessions = SessionSupport(self.context)
+        self.context.lacks_sessions = sessions.is_lacking
+        self._channels = (
+            self.forwarder.channel,
+            self.verifier.channel,
+            self.coordinator.channel,
+            sessions.channel,
+        )
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
         self.context.on_new_leader.append(partial(self.reader.resubmit, ()))

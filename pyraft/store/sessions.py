@@ -108,6 +108,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
     """
 
     fsm: FSM
+    _pyraft_has_sessions = True  # For the core, which cannot import this class.
 
     def __new__(cls, fsm: FSM, *, store: bool = False) -> Sessions:
         """Create a wrapper that is a ``BatchingFSM`` if ``fsm`` is one."""

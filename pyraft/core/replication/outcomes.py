@@ -223,14 +223,17 @@ class PeerComparison:
         sent, bounds, replication = self._sent, self._bounds, self._replication
         self._suspect = self._extent = None
         if response is None:
+            replication.scheme = 0
             if replication.checked_index == inf:  # It may have something to report when it returns.
                 replication.checked_index = -1
             return
         ranges = max(len(bounds) - 1, 0)
         if len(response) != _RESPONSE.size + 8 * (ranges + len(sent)) or response[0] != _FORMAT:
+            replication.scheme = 0
             replication.checked_index = inf
             return
         extent = Extent(*_RESPONSE.unpack_from(response)[1:])
+        replication.scheme = extent.scheme
         if extent.scheme != self._node.fsm.outcomes.scheme:
             replication.checked_index = extent.end
             return

@@ -110,7 +110,8 @@ class PeerReplication:
             thread.
         checked_index: The index up to which the peer has applied the log with no sign of other outcomes. It is
             -1 while that is unknown, and infinity if the peer does not report it. Written by the heartbeat
-            thread, like the next two.
+            thread, like the next three.
+        scheme: The scheme of outcomes in the response to the latest comparison, or 0 if there was none.
         required_index: The ``checked_index`` below which the peer's state machine is too far behind.
         differs_at: An index at which the peer's outcome has differed from the leader's, or 0.
         awaited_until: Until when the main thread wants prompt updates of ``checked_index``.
@@ -139,6 +140,7 @@ class PeerReplication:
         "peer",
         "required_index",
         "round_trip_s",
+        "scheme",
         "state",
     )
 
@@ -164,6 +166,7 @@ class PeerReplication:
         # As with ``contact``, a new leader trusts a voter until the first heartbeat has ended.
         self.checked_index: float = inf if peer.suffrage is Suffrage.VOTER else -1
         self.required_index = leadership.commit_index
+        self.scheme = 0
         self.differs_at = 0
         self.awaited_until = -inf
         self._alive = True

@@ -37,6 +37,7 @@ from ...store.dispatch import (
 )
 from ...store.internals import NO_SESSION
 from ...store.versions import TYPED_CALLS
+from .calls.first_session import FirstSession
 from .counters import RequestCounters
 from .forwarding import ProposalForwarder
 from .futures import chain
@@ -600,6 +601,10 @@ class Gateway:
     def _forward(self, pending: PendingProposal) -> None:
         """Queue a proposal for the leader, unless an older leader would append it unchecked and stop at it."""
         versions, proposal = self.versions, pending.proposal
+        if versions is not None and type(proposal) is OpenSession and versions.first_session.is_due:
+            first = versions.first_session
+            first.ask_leader().add_done_callback(partial(self._forward_first_session, first, pending))
+            return
         if (
             versions is None
             or versions.current >= TYPED_CALLS
@@ -621,6 +626,12 @@ class Gateway:
                 pending.finish(ProposalOutcome(NOT_APPLIED, str(error)))
 
         versions.require(Features(TYPED_CALLS)).add_done_callback(resume)
+
+    def _forward_first_session(self, first: FirstSession, pending: PendingProposal, asked: Any) -> None:
+        if (refusal := first.refusal(asked)) is None:
+            self._forwarder.put(pending)
+        else:
+            pending.future.try_set_exception(refusal)
 
     def _execute(self, fields: WireProposal, done: Callable[[ProposalOutcome], None]) -> None:
         """Validate and execute a proposal as the leader, and call ``done`` exactly once with its outcome."""

@@ -201,13 +201,14 @@ class SessionHandler:
             case ApplyCommand():
                 # A follower that runs an older version forwards commands unchecked.
                 check_command_limits(self._sessions, proposal.command)
-                self._in_turn(partial(self._apply_one, proposal, done, trace), done)
+                apply = partial(self._apply_one, proposal, done, trace)
+                self._in_turn(self._checking_members(apply) if proposal.ttl else apply, done)
             case StoreCommand():
                 self._check_side_store_command(proposal.command)
                 submit = partial(self._submit_one, proposal, done, trace)
                 self._in_turn(partial(self._admit, (), [proposal.command], submit, done), done)
             case OpenSession(ttl):
-                self._in_turn(partial(self._open, ttl, done), done)
+                self._in_turn(self._checking_members(partial(self._open, ttl, done)), done)
             case SessionBatch(session, b""):
                 self._keep_alive(session, _CommandBatch(0, 0, []), done)
             case SessionBatch(session, body):
@@ -220,13 +221,14 @@ class SessionHandler:
                     self._expiry.record_activity(session)
                     self.admission.put(partial(self._resume, proposal, done, trace))
                 elif self._belongs_to_client(session, request.session_ttl):
-                    self._in_turn(partial(self._apply, session, request, done, trace), done, session)
+                    apply = partial(self._apply, session, request, done, trace)
+                    self._in_turn(self._checking_members(apply), done, session)
                 else:
                     self._reject(session, request.session_ttl, done)
             case EndSession(session, ttl) if not self._belongs_to_client(session, ttl):
                 self._reject(session, ttl, done)
             case EndSession(session):
-                self._in_turn(partial(self._close, session, done), done)
+                self._in_turn(self._checking_members(partial(self._close, session, done)), done)
             case Migrate():
                 self._in_turn(partial(self._migrate, done), done)
 
@@ -246,6 +248,23 @@ class SessionHandler:
             self.execute(proposal, done, trace, is_admitted)
         except Exception as failure:
             done(ProposalOutcome(classify_error(failure), str(failure)))
+
+    def _checking_members(self, action: Callable[[], None]) -> Callable[[], None]:
+        """Return a form of ``action`` for ``_in_turn`` that raises if the first session must be refused.
+
+        An entry for a session that does not exist needs this too: only ``Sessions`` would skip its command.
+        """
+        first = self.versions.first_session
+        if not first.is_due:
+            return action
+        asked = first.ask_members()  # The version gate holds back entries until this is done.
+
+        def checked() -> None:
+            if (refusal := first.refusal(asked)) is not None:
+                raise refusal
+            action()
+
+        return checked
 
     def _in_turn(self, action: Callable[[], None], done: OutcomeCallback, session: int = 0) -> None:
         """Call ``action``, which appends to the log, as soon as the version gate no longer holds back entries."""

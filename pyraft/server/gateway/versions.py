@@ -51,6 +51,7 @@ from ...store.versions import (
     raise_version,
 )
 from .calls.clock import ClockRepair
+from .calls.first_session import FirstSession
 from .calls.manifests import Manifests
 from .futures import chain
 from .migrations import ClassVersionError, Migrations
@@ -100,6 +101,7 @@ class ClusterVersions:
         self._surveyor = Surveyor(raft, sessions, runtime)
         self.migrations = Migrations(raft, sessions, runtime)
         self.manifests = Manifests(raft, sessions, runtime, self._surveyor)
+        self.first_session = FirstSession(raft, sessions, runtime, self._surveyor)
         self._clock = ClockRepair(raft, sessions, runtime, self._surveyor)
         self._first_manifest: RaftFuture[Any] | None = None
         self._has_caught_up = False
@@ -197,8 +199,10 @@ class ClusterVersions:
         obstacle.add_done_callback(self._release_held)
 
     def _obstacle(self) -> RaftFuture[Any] | None:
-        migration = self.migrations.running
-        return self._first_attempt() if migration is None else migration
+        for running in (self.migrations.running, self.first_session.running):
+            if running is not None:
+                return running
+        return self._first_attempt()
 
     def _first_attempt(self) -> RaftFuture[Any] | None:
         """Return this server's first attempt to raise the version of a new cluster or an unprotected state.

@@ -1,0 +1,112 @@
+"""Refuse a cluster's first session while a member is known to lack sessions.
+
+Such a member would apply the opening of the session, each retry and the closing as commands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from ....configuration import Server
+from ....errors import ConfigError, NotAppliedError, RaftError
+from ....futures import RaftFuture
+from ....raft import Raft, RaftInternals
+from ....runtime import Runtime
+from ....store import Sessions
+from ....store.internals import SessionsInternals
+from ....store.versions import INITIAL_VERSION
+from ..futures import chain, when_all_done
+from ..survey import PROBE_TIMEOUT, Surveyor, supported_features
+
+
+class FirstSession:
+    """The check of the members. It keeps no evidence, which could become stale. Thread-safe and non-blocking."""
+
+    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, surveyor: Surveyor) -> None:
+        self._raft = raft
+        self._internals = RaftInternals(raft)
+        self._sessions = sessions
+        self._runtime = runtime
+        self._surveyor = surveyor
+        self._lock = runtime.lock()
+        self._latest: RaftFuture[list[str]] | None = None
+
+    @property
+    def is_due(self) -> bool:
+        """Whether this server knows of no session, and some member may never have confirmed that it has them."""
+        sessions, surveyor = self._sessions, self._surveyor
+        if sessions.cluster_version > INITIAL_VERSION and (
+            not surveyor.is_new_cluster or surveyor.knows_all_members()
+        ):
+            return False  # Only a new cluster raises its version without a response from every gateway.
+        return not SessionsInternals(sessions).states and not any(sessions.ended.values())
+
+    @property
+    def running(self) -> RaftFuture[list[str]] | None:
+        """The future of ``ask_members``, until it is done."""
+        latest = self._latest
+        return None if latest is None or latest.done() else latest
+
+    def ask_members(self) -> RaftFuture[list[str]]:
+        """Return a future for the IDs of the members that lack sessions.
+
+        Concurrent calls share the requests, because a request over a member's limit would count as silence.
+        """
+        with self._lock:
+            if (running := self.running) is not None:
+                return running
+            future: RaftFuture[list[str]] = RaftFuture(self._runtime)
+            self._latest = future
+        return self._ask(self._internals.configuration.servers, future)
+
+    def ask_leader(self) -> RaftFuture[list[str]]:
+        """Like ``ask_members``, but ask only the leader, which cannot refuse by itself if it lacks sessions."""
+        leader = self._internals.configuration.find(self._raft.leader_id or "")
+        return self._ask([] if leader is None else [leader], RaftFuture(self._runtime))
+
+    def refusal(self, asked: RaftFuture[list[str]]) -> RaftError | None:
+        """Return the error for the client, if a completed future of this class gives a reason for one."""
+        if not self.is_due:
+            return None
+        if (error := asked.exception()) is not None:
+            return NotAppliedError(
+                f"this server cannot tell yet whether sessions exist: {error}. Retry later"
+            )
+        if not asked.result():
+            return None
+        ids = ", ".join(asked.result())
+        return ConfigError(
+            f"cannot open the cluster's first session: the state machine on {ids} has no sessions, so it would "
+            f"apply a retried command twice. Nothing was changed. Restart {ids} with pyraft.server.Server "
+            "instead of Raft.open, and use Raft.apply until then"
+        )
+
+    def _ask(self, members: Sequence[Server], future: RaftFuture[list[str]]) -> RaftFuture[list[str]]:
+        node = self._internals.services
+        calls = {member.id: node.lacks_sessions(member) for member in members if member.id != node.id}
+        responded: RaftFuture[None] = RaftFuture(self._runtime)
+
+        def ask_gateways(_: object) -> list[str] | RaftFuture[list[str]]:
+            lacking = {id: None for id, call in calls.items() if call.result()}
+            if not lacking:
+                return []
+            # A gateway knows about a ``Sessions`` that an application's wrapper hides from the Raft server.
+            return chain(self._surveyor.probe(lacking), self._confirm, RaftFuture(self._runtime))
+
+        when_all_done(list(calls.values()), lambda: responded.try_set_result(None))
+        return chain(responded, ask_gateways, future)
+
+    def _confirm(self, probed: RaftFuture[Any]) -> list[str] | RaftFuture[list[str]]:
+        supported = {id: supported_features(about or {}) for id, about in probed.result().items()}
+        ids = [id for id, features in supported.items() if features.cluster_version == INITIAL_VERSION]
+        if not ids:
+            return []
+        # A session may exist in an entry that this server has not applied yet.
+        caught_up = self._raft.read_index(PROBE_TIMEOUT)
+
+        def finish(_: object) -> list[str]:
+            caught_up.result()
+            return ids
+
+        return chain(caught_up, finish, RaftFuture(self._runtime))
