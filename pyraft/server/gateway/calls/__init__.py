@@ -1,1 +1,1 @@
-"""The admission of ``@command`` calls by the code that the members run."""
+"""The admission of ``@command`` calls and sessions by the code that the members run."""
