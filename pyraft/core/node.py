@@ -183,13 +183,12 @@ class Node:
         self.verifier = Verifier(self.context)
         self.coordinator = Coordinator(self.context, self.verifier)
         self.forwarder = CommandForwarder(self.context)
-        sessions = SessionSupport(self.context)
-        self.context.lacks_sessions = sessions.is_lacking
+        self.session_support = SessionSupport(self.context)
         self._channels = (
             self.forwarder.channel,
             self.verifier.channel,
             self.coordinator.channel,
-            sessions.channel,
+            self.session_support.channel,
         )
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit

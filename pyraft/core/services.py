@@ -13,7 +13,6 @@ from .._addresses import display_name
 from ..config import Config
 from ..configuration import Configuration, Server
 from ..errors import NodeFailedError, RaftShutdownError
-from ..futures import RaftFuture
 from ..messages import Request, Response, RpcHeader, StandingRequest
 from ..runtime.threads import Inbox, Runtime
 from ..status import Divergence
@@ -29,7 +28,6 @@ class NodeServices:
     """The components shared by a server's threads. Instantiated only as the base class of ``NodeContext``."""
 
     problems: Problems  # Set by NodeContext.
-    lacks_sessions: Callable[[Server], RaftFuture[bool]]  # Set by node.py; see ``SessionSupport``.
 
     def __init__(
         self,

@@ -308,7 +308,7 @@ def _describe_comparison(fsm: FSM) -> str:
     omitted = "The results of Raft.apply" if isinstance(fsm, Sessions) else "Results"
     return (
         f"the same types of exceptions as the original run. {omitted} and the state were not compared; see "
-        "docs/operations/repair-a-diverged-member.md"
+        "docs/how-to/write-a-state-machine.md#what-members-compare"
     )
 
 

@@ -26,6 +26,7 @@ class FirstSession:
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, surveyor: Surveyor) -> None:
         self._raft = raft
         self._internals = RaftInternals(raft)
+        self._id = raft.status().id
         self._sessions = sessions
         self._runtime = runtime
         self._surveyor = surveyor
@@ -83,8 +84,8 @@ class FirstSession:
         )
 
     def _ask(self, members: Sequence[Server], future: RaftFuture[list[str]]) -> RaftFuture[list[str]]:
-        node = self._internals.services
-        calls = {member.id: node.lacks_sessions(member) for member in members if member.id != node.id}
+        others = [member for member in members if member.id != self._id]
+        calls = {member.id: self._internals.lacks_sessions(member) for member in others}
         responded: RaftFuture[None] = RaftFuture(self._runtime)
 
         def ask_gateways(_: object) -> list[str] | RaftFuture[list[str]]:
