@@ -99,10 +99,7 @@ class HeldReplicator(TargetedFault):
 
 
 def _has_entries_to_send(leader: SimServer, task: SimTask) -> bool:
-    """Return whether this replicator's peer is missing an entry, which the replicator will read next.
-
-    Inspecting the thread's stack would be more precise, but compiled code has no Python frames.
-    """
+    """Return whether this replicator's peer is missing an entry, which the replicator will read next."""
     peer = task.name.partition("-repl-")[2]
     replication = leader.sessions.get(peer)
     return (
