@@ -1,9 +1,11 @@
-"""A pytest plugin that divides the tests between ``make test`` and ``make test-slow``.
+"""A pytest plugin that divides the tests between ``make test`` and ``make test-slow``, and can shuffle them.
 
 The quick part is selected by path, because importing all test files would use much of its two minutes.
 """
 
 from __future__ import annotations
+
+from random import Random
 
 import pytest
 
@@ -36,6 +38,7 @@ def pytest_addoption(parser):
     parser.addoption(
         "--part", choices=["quick", "slow"], help="run one part of the tests, unless paths or -k select tests"
     )
+    parser.addoption("--shuffle", metavar="SEED", help="shuffle the files, and the tests within each file")
 
 
 def selected_part(config):
@@ -60,6 +63,14 @@ def pytest_collection_modifyitems(config, items):
     if part := selected_part(config):
         config.hook.pytest_deselected(items=[item for item in items if part_of(item) != part])
         items[:] = [item for item in items if part_of(item) == part]
+    if seed := config.option.shuffle:
+        # The tests of a file stay together, because they may share a cluster.
+        def position(item):
+            return [
+                Random(f"{seed}/{name}").random() for name in (item.nodeid.partition("::")[0], item.nodeid)
+            ]
+
+        items.sort(key=position)
 
 
 def pytest_terminal_summary(terminalreporter, config):

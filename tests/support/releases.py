@@ -6,6 +6,7 @@ import atexit
 import compileall
 import functools
 import io
+import os
 import shutil
 import subprocess
 import tarfile
@@ -22,12 +23,13 @@ from tests.support.project import PROJECT
 def code_of(commit):
     """Return a folder with the package at ``commit``. Tests share the folder and must not change it."""
     command = ["git", "-C", str(PROJECT), "archive", commit, "pyraft"]
+    give_up = pytest.fail if os.environ.get("REQUIRE_HISTORY") else pytest.skip
     try:
         found = subprocess.run(command, capture_output=True, timeout=WAIT_TIMEOUT)
     except FileNotFoundError:
-        pytest.skip("needs git")
+        give_up("needs git")
     if found.returncode:
-        pytest.skip(f"needs the project's history: {found.stderr.decode().strip()}")
+        give_up(f"needs the project's history: {found.stderr.decode().strip()}")
     folder = Path(tempfile.mkdtemp(prefix=f"pyraft-{commit}-"))
     atexit.register(shutil.rmtree, folder)
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
