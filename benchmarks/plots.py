@@ -177,7 +177,7 @@ def _line(
     """Draw one subject's line.
 
     The color identifies the log store and the marker the transport. Lines are thick for pyraft, dotted for
-    its compiled core, and dashed for other libraries at their default settings.
+    a labeled variant, and dashed for other libraries at their default settings.
     """
     if not points:
         return

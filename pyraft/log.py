@@ -115,7 +115,7 @@ class Log:
     __hash__ = None  # type: ignore[assignment]
 
     def __getstate__(self) -> tuple[dict[str, Any] | None, dict[str, Any]]:
-        """Return the state for pickle and copy in the default format for slots, which a compiled class lacks."""
+        """Return the state for pickle and copy in the default format for slots."""
         names = dict.fromkeys((*_FIELDS, *copyreg._slotnames(type(self))))  # type: ignore[attr-defined]
         return getattr(self, "__dict__", None) or None, {
             name: getattr(self, name) for name in names if hasattr(self, name)

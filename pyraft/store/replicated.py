@@ -32,9 +32,10 @@ from .domain.attributes import (
     describe_attributes,
     discarded_attributes,
     guessed_differences,
+    leftover_attributes,
     recorded_differences,
     replaced_attributes,
-    was_initialized,
+    unused_leftovers,
 )
 from .domain.context import current_context
 from .domain.fit import Difference, Severity
@@ -65,7 +66,6 @@ from .replicated_state import (
     Attributes,
     describe_drift,
     has_domain_values,
-    instance_attributes,
     is_method,
     unpack_state,
 )
@@ -265,7 +265,8 @@ class Replicated(FSM):
                 self._attach()  # The state starts in the oldest version.
             holder = holder_of(self)
             attributes = holder._replicated.state or Attributes(holder, holder.__pyraft_schema__)
-            packed, version = attributes.pack_for_digest(holder), holder.__pyraft_schema__.version
+            packed = attributes.pack_for_digest(holder, unused_leftovers(holder, manifest_of(self)))
+            version = holder.__pyraft_schema__.version
             if version > 1 or self._replicated.clock:
                 packed = add_header(packed, version, self._replicated.clock, True)
             return partial(replicated_digest, packed)
@@ -290,13 +291,8 @@ class Replicated(FSM):
         with self._replicated.lock:
             self._attach()
             holder = holder_of(self)
-            # A removed attribute survives in a snapshot but not in a replay. Releases without a manifest ignore that.
             manifest, drift = manifest_of(self), self._replicated.drift
-            leftovers = [
-                name
-                for name, _ in instance_attributes(holder)
-                if manifest and (name in drift or was_initialized(name, manifest))
-            ]
+            leftovers = leftover_attributes(holder, manifest, drift) - unused_leftovers(holder, manifest)
             return " ".join(
                 [*sorted({*holder._attach().initial_types, *leftovers}), *holder.__pyraft_schema__.layout()]
             )
@@ -396,8 +392,9 @@ def _migrate(old: Replicated, new: Replicated, is_trial: bool) -> list[Differenc
         attributes.pack(new)  # Fail now if no snapshot could be taken.
         discarded = [*discarded_attributes(stored, old, new)]
         # Only a trial may fail, because a log can contain such a migration.
-        if is_trial and (lost := [each.text for each in discarded if each.severity is Severity.HIDES_DATA]):
-            raise ConfigError("; ".join(lost))
+        if is_trial and (lost := [each for each in discarded if each.severity is Severity.HIDES_DATA]):
+            # Name them all, because the others no longer stop the migration once these are corrected.
+            raise ConfigError(f"{lost[0].text}. The lost attributes are {[each.name for each in discarded]}")
     except Exception as error:
         new._replicated.older = old
         raise migration_failure(new, error) from error

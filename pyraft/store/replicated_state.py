@@ -139,7 +139,7 @@ class Attributes:
             return True
         return name in self._class_defaults and name in self._modified_class_attributes()
 
-    def pack_for_digest(self, owner: object) -> bytes:
+    def pack_for_digest(self, owner: object, omitted: set[str]) -> bytes:
         """Serialize the current state of ``owner`` in a form that does not reveal whether it was restored.
 
         Raises:
@@ -148,7 +148,7 @@ class Attributes:
         current = self.current(owner)
         # Shared references are left out. If commands store a constant of the application, a restore separates
         # the earlier references to it from the later ones.
-        state = {name: current[name] for name in sorted(current.keys() - self._constants(current))}
+        state = {name: current[name] for name in sorted(current.keys() - self._constants(current) - omitted)}
         return pack_state(state, sharing=False, types=self._types)
 
     def shared_with(self, owner: object, other: Attributes) -> dict[str, Any]:

@@ -17,6 +17,7 @@ QUICK = (
     "tests/integration/client/test_failover.py",
     "tests/integration/client/test_future_misuse.py",
     "tests/integration/membership/test_changes.py",
+    "tests/integration/server/test_correct_applications.py",
     "tests/integration/server/test_http.py",
     "tests/integration/server/test_sqlite_commands.py",
     "tests/integration/snapshots/test_snapshots.py",
@@ -24,6 +25,7 @@ QUICK = (
     "tests/e2e/cli/test_offline.py",
     "tests/e2e/cli/test_writes.py",
     "tests/e2e/docs/test_readme.py",
+    "tests/sim/safety/",
     "tests/sim/smoke/test_digests.py",
 )
 """The paths whose tests are quick, unless they are marked as slow."""

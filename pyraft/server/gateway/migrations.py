@@ -61,6 +61,7 @@ class Migrations:
         self._waiting: tuple[RaftFuture[None], float] | None = None  # For the trials, and until when.
         self._interruptions = 0
         self._failure: tuple[object, float, str] = None, -inf, ""  # For which code, until when, and why.
+        self._failed_version = 0
 
     def _then(self, first: RaftFuture[Any], step: Callable[[RaftFuture[Any]], Any]) -> RaftFuture[Any]:
         return chain(first, step, RaftFuture(self._runtime))
@@ -164,6 +165,7 @@ class Migrations:
             f"and a later call of version {version} tries again"
         )
         self._interruptions = 0
+        self._failed_version = version
         self._failure = code, now + max(_PAUSE_FACTOR * (now - started), _MIN_SECONDS), text
         self._report(text)
         raise ClassVersionError(text)
@@ -173,7 +175,9 @@ class Migrations:
         waiting, is_leader = self._waiting, self._raft.leader_id == self._id
         if waiting is not None and (not is_leader or self._runtime.now() >= waiting[1]):
             waiting[0].try_set_result(None)
-        if not is_leader:  # The next leader makes its own attempt.
+        # The next leader makes its own attempt, and a restore may bring a state that needs none.
+        if not is_leader or 0 < self._failed_version <= class_versions(self._sessions)[0]:
+            self._failed_version = 0
             self._interruptions, self._failure = 0, (None, -inf, "")
             self._report(None)
         return self.running is not None

@@ -24,7 +24,7 @@ def _type_key(attributes: Attributes, name: str, kind: type) -> str:
     return f"{ATTRIBUTE_TYPE}{name}:{attributes.type_name(kind)}"
 
 
-def was_initialized(name: str, manifest: Manifest) -> bool:
+def _was_initialized(name: str, manifest: Manifest) -> bool:
     """Return whether the ``__init__`` of some release of this class version has set an attribute."""
     return name in manifest.attributes or ATTRIBUTE + name in manifest.sources
 
@@ -65,14 +65,33 @@ def recorded_differences(
     state, replaced = dict(instance_attributes(holder)), replaced_attributes(holder, manifest)
     for name in replaced:
         yield _replaced(holder, manifest, name, state, added)
-    guesses_names = bool(drift) and not _sets_any_attribute(type(holder))
+    for name in holder._attach().initial_types:
+        if name in state:
+            yield from _retyped(holder, manifest, name, type(state[name]), name in drift)
+    leftovers = leftover_attributes(holder, manifest, drift)
     for name, value in state.items():
-        if name in holder._attach().initial_types:
-            yield from _retyped(holder, manifest, name, type(value), name in drift)
-        elif name not in replaced and not _is_defined(holder, name):
-            is_recorded = was_initialized(name, manifest) or name in manifest.sources
-            if is_recorded or (guesses_names and name in drift):
-                yield _removed(holder, manifest, name, value)
+        is_former = name in leftovers or name in manifest.sources
+        if is_former and name not in replaced and not _is_defined(holder, name):
+            yield _removed(holder, manifest, name, value)
+
+
+def leftover_attributes(holder: Any, manifest: Manifest | None, drift: Mapping[str, str]) -> set[str]:
+    """Return the stored attributes that another release has set. A member that replays the log lacks them."""
+    if manifest is None:  # pyraft 0.4 ignores them, and its members are compared with this one.
+        return set()
+    names = dict(instance_attributes(holder)).keys() - holder._attach().initial_types.keys()
+    guessed = drift if drift and not _sets_any_attribute(type(holder)) else ()
+    return {name for name in names if _was_initialized(name, manifest) or name in guessed}
+
+
+def unused_leftovers(holder: Any, manifest: Manifest | None) -> set[str]:
+    """Return the ``leftover_attributes`` that still have their initial values, as after a rollback."""
+    state = dict(instance_attributes(holder))
+    return {
+        name
+        for name in leftover_attributes(holder, manifest, {})
+        if manifest and manifest.sources.get(ATTRIBUTE + name) == holder._attach().value_digest(state[name])
+    }
 
 
 def _sets_any_attribute(kind: type) -> bool:
@@ -93,7 +112,7 @@ def _replaced(
     return Difference(
         name,
         f"{type(holder).__name__} replaces the attribute {name!r} with another, so the members could not use each "
-        f"other's snapshots. Return to the previous code. To rename it, {ADD_VERSION}. {_dismissal(name)}",
+        f"other's snapshots. Return to the previous code. To rename it, {ADD_VERSION}. {_dismissal(holder, name)}",
         Severity.PROBLEM if is_still_assigned else Severity.MISFIT,
     )
 
@@ -103,7 +122,7 @@ def _removed(holder: Any, manifest: Manifest, name: str, value: Any) -> Differen
     if initial := manifest.sources.get(ATTRIBUTE + name):
         has_data = initial != holder._attach().value_digest(value)
     else:  # A default in the class body enters the state only when it is assigned.
-        has_data = name in manifest.sources and not was_initialized(name, manifest) and bool(value)
+        has_data = name in manifest.sources and not _was_initialized(name, manifest) and bool(value)
     is_lost = has_data and name not in holder.__pyraft_schema__.uses.created
     return _mismatch(holder, name, _undefined(name), Severity.PROBLEM if is_lost else Severity.ADVICE)
 
@@ -125,15 +144,16 @@ def _undefined(name: str) -> str:
     return f"{name!r} is in the snapshot but the class does not define it"
 
 
-def _dismissal(name: str) -> str:
-    return f"If its data is no longer needed, put `{name} = None` in the class body"
+def _dismissal(holder: Any, name: str) -> str:
+    version = holder.__pyraft_schema__.version
+    return f"If its data is no longer needed, put `{name} = None` in the class body of version {version}"
 
 
 def _hidden(holder: Any, name: str, added: Sequence[str]) -> Difference:
     return Difference(
         name,
         f"{type(holder).__name__} hides stored data: {_undefined(name)}, and it adds {[*added]}. Return to the "
-        f"previous code. To rename an attribute, {ADD_VERSION} with migrate(). {_dismissal(name)}",
+        f"previous code. To rename an attribute, {ADD_VERSION} with migrate(). {_dismissal(holder, name)}",
         Severity.HIDES_DATA,
     )
 
@@ -145,7 +165,7 @@ def _mismatch(holder: Any, name: str, text: str, severity: Severity) -> Differen
         f"the snapshot does not match this version of {type(holder).__name__}: {text}. The stored value was restored "
         f"unchanged. If this server runs an older version, upgrade it. Otherwise {ADD_VERSION} whose migrate() "
         "converts it. If all servers already run this code, a @command can convert or delete it"
-        + ("" if is_retyped else f". {_dismissal(name)}"),
+        + ("" if is_retyped else f". {_dismissal(holder, name)}"),
         severity,
     )
 
@@ -167,8 +187,8 @@ def discarded_attributes(stored: Collection[str], old: Any, new: Any) -> Iterato
         yield Difference(
             name,
             f"the migration to class version {schema.version} discards the attribute {name!r}"
-            f"{', which the class still uses' if is_needed else ''}. To keep it, define it in __init__ or copy "
-            f"it in migrate(). {advice}",
+            f"{', which the class still uses' if is_needed else ''}. To keep it, define it in __init__, "
+            f"call super().__init__(), or copy it in migrate(). {advice}",
             Severity.HIDES_DATA if is_needed and name not in named else Severity.ADVICE,
         )
 

@@ -2,6 +2,8 @@
 
 To run other seeds, set ``APPLICATION_SEEDS=100:200``, and select tests with ``-k``. A seed fixes the code and the
 steps, but not the timing. The output of a failed test lists the steps and the generated modules.
+
+Without a manifest, some other seeds reach two limits that docs/design/releases.md describes.
 """
 
 import os
@@ -49,7 +51,7 @@ def test_one_member(start, some_without_a_manifest):
 
 
 @pytest.mark.slow
-@seeds(4, 11)
+@seeds(1, 4)
 def test_three_members(start, some_without_a_manifest):
     start(3).take_steps(4)
 

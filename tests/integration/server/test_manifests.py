@@ -13,10 +13,20 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from pyraft import CommandFailedError, ConfigError, NotAppliedError, Replicated, Sessions, command, query
+from pyraft import (
+    CommandFailedError,
+    ConfigError,
+    Configuration,
+    NotAppliedError,
+    Replicated,
+    Sessions,
+    command,
+    query,
+)
 from pyraft.log import Log
 from pyraft.raft import RaftInternals
 from pyraft.server.gateway.migrations import Migrations
+from pyraft.snapshots import SnapshotMeta
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
 from pyraft.store.dispatch import class_versions, differences
 from pyraft.store.replicated import UpdateNeededError
@@ -291,6 +301,24 @@ def test_direct_call_does_not_migrate_past_a_member_with_the_old_class():
         assert class_versions(sim.servers[0].fsm) == (2, 2)
 
 
+def test_failed_migration_is_no_problem_once_a_restore_has_brought_its_version():
+    class Second(Old, version=2, previous=Old):
+        def migrate(self, old):
+            assert not old.count
+
+    migrated = Second()
+    migrated.apply(Log(1, data=encode_call(Second.reset)))
+    state = migrated.snapshot()
+    with deployed(Old, Second, Second, Second) as sim:
+        sim.call(Old.add, 1)
+        kind_of(ROUTES["gateway"], sim, Second.reset)
+        assert "cannot migrate" in "".join(problems(sim))
+        meta = SnapshotMeta("migrated", 1, 1, Configuration(), 0, len(state))
+        sim.wait(sim.cluster.leader().raft.restore(meta, BytesIO(state)))
+
+        assert problems(sim) == [""] * 3
+
+
 def test_migration_without_a_version_is_reported_unless_a_subclass_states_one():
     class Forgotten(Old):
         def migrate(self, old): ...
@@ -345,7 +373,8 @@ def test_rollback_of_a_single_member_is_no_divergence():
         sim.wait(sim.servers[0].raft.snapshot())
         sim.upgrade(sim.servers[0], first)
 
-        assert not sim.wait(sim.cluster.leader().raft.verify_state(timeout=10)).divergence
+        verification = sim.wait(sim.cluster.leader().raft.verify_state(timeout=10))
+        assert (verification.divergence, len(verification.digests)) == (None, 3)
         assert problems(sim) == [""] * 3
 
 
