@@ -1,0 +1,221 @@
+"""Each script tempts ``apply(forward=True)`` to repeat, reorder or misreport a command."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from pyraft.errors import (
+    CommandTooLargeError,
+    NotAppliedError,
+    NotDeliveredError,
+    OutcomeUnknownError,
+    ResultUnavailableError,
+)
+from pyraft.runtime.limits import Limits
+from tests.support.write_scripts import WriteScript, appends, entries_from, forwards
+
+losses = pytest.mark.parametrize("loss", ["lose request", "lose response"])
+
+
+def reconfigure(server, **settings):
+    node = server.raft._node.context
+    node.config = replace(node.config, **settings)
+
+
+@losses
+@pytest.mark.parametrize("times", [1, 2])
+def test_lost_and_repeated_messages_neither_fail_nor_repeat_a_command(loss, times):
+    with WriteScript() as (script, n1, n2, _):
+        script.intercept(loss, forwards, times=times)
+        script.write(n2, b"a", b"b", forward=True)
+        assert script.write(n2, b"c", forward=True).result(1) == 3
+        script.repeat(forwards, n1)
+        assert script.finish() == [b"a", b"b", b"c"]
+
+
+def test_request_that_arrives_just_after_the_query_for_it_is_rejected():
+    with WriteScript() as (script, n1, n2, _):
+        script.intercept("lose request", forwards, times=1)
+        query = script.intercept("hold response", forwards, times=1)
+        script.write(n2, b"a", forward=True)
+        assert query.held
+        script.repeat(forwards, n1)
+        assert script.finish() == [b"a"]
+
+
+def test_undelivered_query_says_nothing_about_the_request():
+    with WriteScript() as (script, _, n2, _):
+        script.intercept("lose response", forwards, times=1)
+        refusals = [False, True]
+
+        def refuse_second(request, send):
+            if forwards(request) and refusals and refusals.pop(0):
+                raise NotDeliveredError("refused")
+            return send()
+
+        script.network.call_filter = refuse_second
+        assert script.write(n2, b"a", forward=True).result(1) == 1
+        assert script.finish() == [b"a"] and not refusals
+
+
+def test_later_command_does_not_overtake_a_slow_request():
+    with WriteScript() as (script, _, n2, _):
+        script.intercept("hold request", forwards, times=1)
+        script.write(n2, b"a", forward=True)
+        script.write(n2, b"b", forward=True)
+        assert script.finish() == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("limit", [{"max_append_entries": 2}, {"max_command_bytes": 1}])
+def test_rest_of_a_partly_appended_request_keeps_its_place(limit):
+    with WriteScript() as (script, n1, n2, _):
+        reconfigure(n1, **limit)
+        script.intercept("hold response", forwards, times=1)
+        rest = script.write(n2, b"a", b"b", b"cc", forward=True)
+        script.write(n2, b"d", forward=True)
+        if "max_command_bytes" in limit:
+            assert script.finish() == [b"a", b"b", b"d"]
+            assert isinstance(rest.exception(0), CommandTooLargeError)
+        else:
+            assert script.finish() == [b"a", b"b", b"cc", b"d"]
+
+
+def test_equal_commands_get_their_own_results_if_the_entries_overtake_the_responses():
+    with WriteScript() as (script, n1, n2, n3):
+        script.intercept("hold response", forwards)
+        writes = [script.write(server, b"x", forward=True) for server in (n2, n1, n3, n2)]
+        script.finish()
+        assert [write.result(0) for write in writes] == [1, 2, 3, 4]
+
+
+def test_restarted_member_is_not_mistaken_for_its_earlier_run():
+    with WriteScript() as (script, _, n2, _):
+        script.write(n2, b"a", forward=True).result(0)
+        script.restart(n2)
+        assert script.write(n2, b"b", forward=True).result(10) == 2
+        assert script.finish() == [b"a", b"b"]
+
+
+def test_request_of_an_earlier_term_is_rejected_by_the_same_leader():
+    with WriteScript() as (script, n1, n2, n3):
+        script.intercept("hold request", forwards, times=1)
+        write = script.write(n2, b"a", forward=True)
+        n1.raft.leadership_transfer(n3.id).result(1)
+        assert write.result(1) == 1
+        n3.raft.leadership_transfer(n1.id).result(1)
+        assert script.finish() == [b"a"]
+
+
+@pytest.mark.parametrize("survivors", [0, 1, 2])
+def test_only_overwritten_commands_are_sent_again_and_before_later_ones(survivors):
+    with WriteScript() as (script, n1, n2, n3):
+        script.intercept("lose request", entries_from(3), n1, n2)
+        script.intercept("lose request", entries_from(3 + survivors), n1, n3)
+        script.write(n2, b"a", forward=True)
+        script.write(n2, b"b", forward=True)
+        script.isolate(n1)
+        script.intercept("hold request", entries_from(3), n3, n2)
+        script.elect(n3)
+        script.write(n3, b"b")
+        last = script.write(n2, b"c", forward=True)
+        assert sorted(script.finish()) == [b"a", b"b", b"b", b"c"]
+        assert last.result(0) == 4
+
+
+@losses
+@pytest.mark.parametrize("leads_again", [False, True])
+def test_leader_that_has_forgotten_a_request_causes_no_repetition(loss, leads_again):
+    with WriteScript() as (script, n1, n2, _):
+        script.intercept(loss, forwards, times=1)
+        queries = script.intercept("lose request", forwards)
+        write = script.write(n2, b"a", forward=True)
+        script.restart(n1)
+        behind = script.intercept("lose request", lambda request: True, dst=n2)
+        if leads_again:
+            script.elect(n1)
+        script.release(queries)
+        script.elect(n1)
+        script.release(behind)
+        assert script.finish() == [b"a"]
+        assert isinstance(write.exception(0), OutcomeUnknownError) == (loss == "lose response")
+
+
+@pytest.mark.parametrize("end", ["query", "step down", "transfer"])
+def test_request_that_waits_on_the_leader_is_not_appended_after_it_was_sent_again(end):
+    with WriteScript(max_uncommitted_entries=1) as (script, n1, n2, n3):
+        n1.fsm_delay = 1.0
+        script.write(n1, b"a")
+        n1.fsm_delay = 0.0
+        write = script.write(n2, b"b", forward=True)
+        assert n1.raft._node.context.forwarded_requests
+        if end == "query":
+            script.intercept("hold response", forwards, times=1)
+            script.network.reset(n2.address, n1.address)
+        elif end == "transfer":
+            n1.raft.leadership_transfer(n3.id).result(1)
+        else:
+            script.elect(n3)
+        script.run(1)
+        if end != "query":
+            n3.raft.leadership_transfer(n1.id).result(5)
+        script.finish()
+        script.write(n1, b"c")
+        assert script.finish() == [b"a", b"b", b"c"] and write.result(0) == 2
+
+
+@pytest.mark.parametrize("has_response", [False, True])
+@pytest.mark.parametrize("fate", ["same leader", "survives", "overwritten"])
+def test_snapshot_in_place_of_the_entry_causes_no_repetition_or_false_success(has_response, fate):
+    with WriteScript(trailing_logs=0) as (script, n1, n2, n3):
+        script.use_limits(Limits(recent_entries=1, chunk_entries=0))
+        script.intercept("lose request", entries_from(3), dst=n2)
+        if fate == "overwritten":
+            script.intercept("lose request", appends, src=n1)
+        if not has_response:
+            script.intercept("lose response", forwards)
+        write = script.write(n2, b"a", forward=True)
+        if fate != "same leader":
+            script.elect(n3)
+        script.write(script.leader(), b"b").result(1)
+        script.leader().raft.snapshot().result(1)
+        script.until(lambda: n2.fsm.commands)
+        assert script.finish() == ([b"b"] if fate == "overwritten" else [b"a", b"b"])
+        assert type(write.exception(0)) is (
+            ResultUnavailableError if fate == "same leader" else OutcomeUnknownError
+        )
+
+
+def test_restore_does_not_discard_a_command_that_is_then_reported_as_applied():
+    with WriteScript() as (script, n1, n2, _):
+        script.write(n1, b"a")
+        snapshot = n1.raft.snapshot()
+        meta = snapshot.result(1)
+        replication = script.intercept("lose request", entries_from(4))
+        write = script.write(n2, b"b", forward=True)
+        restore = n1.raft.restore(meta, snapshot.open())
+        script.run(0.1)
+        script.release(replication)
+        restore.result(10)
+        assert type(write.exception(10)) in (type(None), ResultUnavailableError)
+        assert script.checker.committed[write.index].data == b"b"
+
+
+@pytest.mark.parametrize("delay", ["hold request", "hold response"])
+def test_timeout_reports_only_unsent_commands_as_not_applied(delay):
+    with WriteScript() as (script, _, n2, _):
+        script.intercept(delay, forwards)
+        sent = script.write(n2, b"sent", forward=True, timeout=0.2)
+        unsent = script.write(n2, b"unsent", forward=True, timeout=0.2)
+        assert isinstance(unsent.exception(1), NotAppliedError) and sent.done()
+        assert script.finish() == [b"sent"]
+
+
+def test_shutdown_reports_only_unsent_commands_as_not_applied():
+    with WriteScript() as (script, n1, n2, _):
+        script.intercept("hold response", forwards)
+        writes = [script.write(n2, command, forward=True) for command in (b"sent", b"unsent")]
+        n2.raft.shutdown().result(60)
+        assert n1.fsm.commands == [b"sent"]
+        assert [write.exception(0).outcome_unknown for write in writes] == [True, False]

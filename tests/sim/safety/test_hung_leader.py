@@ -1,0 +1,156 @@
+"""A leader that cannot serve writes is replaced by one that can, and a fault that all members share changes nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.write_scripts import WriteScript, is_leading
+
+FOREVER = 1000.0
+
+
+def timed(size=3, **settings):
+    return WriteScript(size, timeout=1.0, pre_vote=True, **settings)
+
+
+def assert_replaced(script, hung, seconds):
+    others = [server for server in script.servers.values() if server is not hung]
+    script.until(lambda: any(map(is_leading, others)), seconds)
+    script.write(script.leader(), b"served").result(5)
+
+
+def hang(script, leader, part):
+    if part == "disk":
+        script.slow_disk(leader, FOREVER)
+    else:
+        script.scheduler.hold("hang", lambda task: task.name.endswith(f"{leader.id}-main"))
+    script.write(leader, b"waiting")
+
+
+parts = pytest.mark.parametrize("part", ["disk", "main thread"])
+
+
+@parts
+@pytest.mark.parametrize("lease_reads", [False, True])
+def test_hung_leader_is_replaced_although_clients_keep_reading(part, lease_reads):
+    with timed(lease_reads=lease_reads) as (script, n1, *_):
+
+        def keep_reading():
+            while True:
+                n1.raft.read_index()
+                script.scheduler.sleep(0.2)
+
+        script.scheduler.spawn("reader", keep_reading, n1.group)
+        script.run(0.5)
+        hang(script, n1, part)
+        assert_replaced(script, n1, 5)
+
+
+@parts
+@pytest.mark.parametrize(("size", "peer"), [(3, "unreachable"), (5, "down"), (5, "slow")])
+def test_hung_leader_is_replaced_although_one_voter_is_behind(part, size, peer):
+    with timed(size) as (script, n1, n2, *_):
+        if peer == "unreachable":
+            script.block(n1, n2)
+        elif peer == "down":
+            script.crash(n2)
+        else:
+            script.slow_disk(n2, FOREVER)
+        script.write(n1, b"a").result(0)
+        script.run(1.1)
+        hang(script, n1, part)
+        assert_replaced(script, n1, 5)
+
+
+def test_voter_that_keeps_catching_up_excuses_a_hung_leader_for_at_most_30_timeouts():
+    with timed(max_append_entries=1, max_inflight_appends=1) as (script, n1, n2, _):
+        script.network.slow(n1.address, n2.address, 0.45)
+        script.write(n1, *[b"a"] * 90).result(5)
+        hang(script, n1, "main thread")
+        assert_replaced(script, n1, 35)
+
+
+def test_leader_that_hangs_on_its_first_entry_is_replaced():
+    with timed() as (script, n1, n2, _):
+        n1.raft.leadership_transfer(n2.id)
+        script.until(lambda: n2.raft.term == 3)
+        script.slow_disk(n2, FOREVER)
+        script.until(lambda: is_leading(n2) and not is_leading(n1))
+        assert_replaced(script, n2, 6)
+
+
+def test_shared_stall_keeps_the_leader_but_does_not_excuse_a_later_hang():
+    with timed() as (script, n1, *others):
+        for server in n1, *others:
+            script.slow_disk(server, 4.0, lasting=1.0)
+        script.write(n1, b"a").result(6)
+        script.write(n1, b"b").result(1)
+        script.run(0.5)
+        assert is_leading(n1) and n1.raft.term == 2
+        hang(script, n1, "disk")
+        assert_replaced(script, n1, 5)
+
+
+def test_hung_disk_among_slow_ones_is_replaced():
+    with timed() as (script, n1, *others):
+        for server in others:
+            script.slow_disk(server, 1.2)
+        hang(script, n1, "disk")
+        assert_replaced(script, n1, 12)
+
+
+def test_leader_whose_writes_each_end_just_before_an_election_is_replaced():
+    with timed() as (script, n1, *_):
+        script.slow_disk(n1, 2.0)
+        for _ in range(3):
+            script.write(n1, b"slow").exception(5)
+        assert_replaced(script, n1, 2)
+
+
+@pytest.mark.parametrize("delay", [0.5, FOREVER], ids=["slow", "hung"])
+@pytest.mark.parametrize("affected", [1, 2, 3])
+def test_leader_whose_state_machine_is_behind_is_replaced_if_a_voter_is_ahead(delay, affected):
+    with WriteScript(timeout=4.0, pre_vote=True) as (script, *servers):
+        for server in servers[:affected]:
+            server.fsm_delay = delay
+        script.write(servers[0], *[b"a"] * 60)
+        if affected < 3:
+            assert_replaced(script, servers[0], 15)
+        else:
+            script.run(15)
+            assert is_leading(servers[0]) and servers[0].raft.term == 2
+
+
+def test_leader_whose_large_messages_are_lost_is_replaced():
+    with timed() as (script, n1, *_):
+        script.network.drop_large(n1.address, 1400)
+        script.write(n1, b"x" * 2000)
+        assert_replaced(script, n1, 4)
+
+
+@pytest.mark.parametrize("size", [3, 4, 5])
+def test_leader_that_is_heard_but_hears_no_quorum_is_replaced(size):
+    with timed(size) as (script, n1, *others):
+        for server in others[size // 2 - 1 :]:
+            script.block(server, n1)
+        assert script.write(n1, b"waiting").exception(1.2)
+        assert_replaced(script, n1, 5)
+
+
+def test_non_voter_does_not_keep_a_leader_without_a_quorum():
+    with timed() as (script, n1, n2, n3):
+        n1.raft.demote_voter(n2.id).result(1)
+        script.isolate(n3)
+        assert script.write(n1, b"waiting").exception(1.2)
+
+
+def test_repeated_pauses_do_not_keep_a_leader_without_a_quorum():
+    with timed() as (script, n1, *_):
+        script.isolate(n1)
+        write = script.write(n1, b"waiting")
+        for _ in range(2):
+            script.freeze(n1)
+            script.run(1.05)
+            script.thaw(n1)
+            script.run(0.01)
+        assert write.exception(0)

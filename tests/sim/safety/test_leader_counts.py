@@ -1,0 +1,91 @@
+"""What a leader counts as a copy of an entry, including responses that no healthy follower would send."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+
+from pyraft.core.replication.append_entries import RequestBuilder, ResponseHandler
+from pyraft.core.state.events import ForeignLogFound, HigherTermSeen, PeerMatched
+from pyraft.messages import AppendEntriesResponse, RpcHeader
+from tests.support.leader_steps import SteppedLeader
+from tests.support.logs import entries, indexes
+from tests.support.nodes import S1_TO_S5, append_request
+
+
+def peer(leader, id="s2"):
+    return leader.node.leadership.peers[id]
+
+
+def respond(leader, request, term, success, **fields):
+    """Let the leader handle a response from s2, and return the types of the resulting events."""
+    node, events = leader.node, []
+    handler = ResponseHandler(node.runtime, peer(leader), node.state.log, events.append, None)
+    response = AppendEntriesResponse(RpcHeader("s2", "s2"), term, 99, success, **fields)
+    is_routine = handler.report(request, response, 0.0, 0.0)
+    for event in events:
+        leader.serve(event)
+    assert is_routine == (success and term == 1 and not response.foreign)
+    return [type(event) for event in events]
+
+
+@pytest.mark.parametrize("is_probe", [False, True])
+def test_only_a_success_in_the_leaders_term_commits_and_only_what_the_request_covers(is_probe):
+    request = append_request(1, (3, 1)) if is_probe else append_request(1, (2, 1), entries("1", 3))
+    for term, success, foreign in product([0, 1, 2], [False, True], [False, True]):
+        leader = SteppedLeader()
+        leader.apply(b"sent", b"unsent")
+        events = respond(leader, request, term, success, foreign=foreign)
+        assert leader.commit_index == (3 if (term, success, foreign) == (1, True, False) else 2)
+        assert (HigherTermSeen in events) == (term == 2 and not foreign)
+
+
+def test_peer_is_foreign_only_if_it_claims_entries_of_this_term_that_the_leader_never_wrote():
+    for term, hint_term, hint_index in product([0, 1, 2], [0, 1, 2], [2, 3]):
+        events = respond(
+            SteppedLeader(), append_request(1), term, False, hint_term=hint_term, hint_index=hint_index
+        )
+        assert (ForeignLogFound in events) == ((term, hint_term, hint_index) == (1, 1, 3))
+
+
+def test_copy_on_a_disk_that_was_swapped_for_a_foreign_one_no_longer_counts():
+    leader = SteppedLeader(S1_TO_S5)
+    leader.apply(b"a")
+    leader.hold("s2")
+    leader.serve(ForeignLogFound(peer(leader), "s2"))
+    leader.hold("s2", 0)
+    leader.hold("s3")
+    assert leader.commit_index == 2 and peer(leader).is_foreign
+    leader.hold("s2")
+    assert leader.commit_index == 3 and not peer(leader).is_foreign
+
+
+def test_events_from_a_stopped_replicator_are_ignored():
+    leader = SteppedLeader()
+    leader.apply(b"a")
+    peer(leader).invalidate()
+    leader.serve(PeerMatched(peer(leader), 3))
+    leader.serve(ForeignLogFound(peer(leader), "s2"))
+    assert leader.commit_index == 2 and not peer(leader).is_foreign
+
+
+def test_late_acknowledgment_does_not_cancel_a_newer_one():
+    leader = SteppedLeader(S1_TO_S5)
+    leader.apply(b"a")
+    leader.hold("s2", 3)
+    leader.hold("s2", 2)
+    leader.hold("s3", 3)
+    assert leader.commit_index == 3
+
+
+def test_request_for_one_peer_is_not_reused_for_a_peer_that_needs_another():
+    leader = SteppedLeader()
+    leader.apply(b"a", b"b", b"c")
+    node = leader.node
+    builder = RequestBuilder(node.runtime, node.header, peer(leader), node.state.log, None)
+    for first in 4, 3, 5:
+        assert indexes(builder.build(first).entries) == list(range(first, 6))
+    assert builder.build(5) is builder.build(5)
+    leader.commit()
+    assert builder.build(5).leader_commit_index == 5
