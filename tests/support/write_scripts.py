@@ -31,10 +31,6 @@ class Journal(FSM):
         self.commands = source.read().splitlines()
 
 
-def anything(request):
-    return True
-
-
 def votes(request):
     return isinstance(request, RequestVoteRequest)
 
@@ -175,6 +171,7 @@ class WriteScript(SimCluster):
 
     def write(self, server, *commands, forward=False, timeout=None):
         """Submit ``commands`` together, let a moment pass, and return the future of the last one."""
+        # A server that is frozen takes the commands as one batch.
         self.freeze(server)
         for command in commands:
             future = server.raft.apply(command, timeout, forward=forward)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import combinations_with_replacement
-from os.path import commonprefix
 
 import pytest
 
-from pyraft.core.rpc_handlers import handle_request
+from pyraft.configuration import Configuration
+from pyraft.core.roles.vote_guard import must_screen
+from pyraft.core.rpc_handlers import handle_request, with_sender
 from pyraft.core.rules.election import MAX_TERM, CatchUpTarget, HardState, may_have_participated
+from pyraft.core.rules.membership import Configurations
 from pyraft.core.rules.replication import next_index_after_hint
-from pyraft.errors import TransportError
+from pyraft.errors import CorruptStoreError, TransportError
+from pyraft.logstore import InmemStore
 from pyraft.messages import OLDEST_ACCEPTED_PROTOCOL_VERSION, RpcHeader
 from pyraft.snapshots.base import SnapshotMeta
 from tests.support.logs import entries, last_position
@@ -35,7 +38,7 @@ def request(prev, end, commit=0):
 
 @pytest.mark.parametrize("log", LOGS)
 def test_follower_acknowledges_and_commits_only_the_leaders_entries_and_drops_none_of_them(log):
-    shared = len(commonprefix([log, LEADER]))
+    shared = max(end for end in range(len(log) + 1) if LEADER.startswith(log[:end]))
     for compacted in {0, shared // 2, shared}:
         for prev, end in combinations_with_replacement(range(len(LEADER) + 1), 2):
             node = follower(log, compacted)
@@ -102,3 +105,64 @@ def test_leader_that_was_added_by_missing_entries_is_followed():
 @pytest.mark.parametrize("state", [HardState(2), HardState(1, "s2"), HardState(1, None, CatchUpTarget(1, 1))])
 def test_server_with_a_term_a_vote_or_a_target_does_not_count_as_new(state):
     assert may_have_participated(state)
+
+
+def test_sender_without_an_id_counts_as_the_member_at_its_address():
+    members = Configuration.of_voters({"s1": "s2", "s2": "b"})
+    for sender, id in (("b", "b"), "s2"), (("other", "b"), "other"), (("s2", "s2"), "s2"):
+        assert with_sender(replace(append_request(5), header=RpcHeader(*sender)), members).header.id == id
+
+
+def test_empty_server_that_has_heard_of_a_commit_votes_for_no_candidate_that_lacks_it():
+    node = server(configuration=Configuration())
+    handle_request(node, request(4, 4, commit=4))
+    assert not handle_request(node, vote_request(6, (3, 3))).granted
+    assert handle_request(node, vote_request(6, (4, 3))).granted
+
+
+@pytest.mark.parametrize("committed", [Configuration(), Configuration.of_voters({"s2": "s2"})])
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_leader_that_is_not_in_the_committed_configuration_may_replace_the_leader(committed, is_empty):
+    node = server(configuration=Configuration() if is_empty else S1_TO_S3)
+    node.state.configurations = Configurations(
+        committed=committed, committed_index=0, latest=node.state.configuration, latest_index=1
+    )
+    handle_request(node, append_request(5))
+    assert handle_request(node, append_request(6, leader="s3")).success
+
+
+def test_time_spent_storing_entries_does_not_count_as_the_leaders_silence():
+    class SlowStore(InmemStore):
+        def store_logs(self, logs):
+            node.runtime.at += 60
+            super().store_logs(logs)
+
+        replace_suffix = store_logs
+
+    node = server(store=SlowStore())
+    handle_request(node, request(0, 1))
+    assert not handle_request(node, vote_request(6, (1, 1), "s3")).granted
+
+
+def test_new_server_needs_only_the_committed_entries_to_vote_and_campaign():
+    node = server(configuration=Configuration())
+    handle_request(node, request(4, 4, commit=4))
+    assert not must_screen(node, vote_request(6, (4, 3)))
+    handle_request(node, request(0, 4, commit=4))
+    assert node.state.hard_state.catch_up is None
+
+
+@pytest.mark.parametrize("compacted", [0, 3])
+@pytest.mark.parametrize("sender", [("s2", "moved"), ("", "s2"), ("stranger", "far"), ("", "far")])
+def test_committed_entry_is_never_overwritten_and_only_a_member_that_tries_stops_the_server(
+    compacted, sender
+):
+    node = follower("122", compacted)
+    node.state.advance_commit(3)
+    conflicting = replace(request(1, 5, commit=5), header=RpcHeader(*sender))
+    if "s2" in sender:
+        with pytest.raises(CorruptStoreError):
+            handle_request(node, conflicting)
+    else:
+        assert isinstance(handle_request(node, conflicting), TransportError)
+    assert node.state.log.last == last_position("122")

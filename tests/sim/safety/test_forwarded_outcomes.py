@@ -145,6 +145,26 @@ def test_exception_that_overtakes_the_response_reaches_only_its_own_caller():
     assert placement.commands[0].future.exception(0).args == (3,) and not errors.unread
 
 
+def test_commands_complete_in_order_if_only_the_first_overtakes_the_response():
+    member, logs, results = Member(), equal_commands("22"), []
+    placement = member.forward(b"x", b"x")
+    for command in placement.commands:
+        command.future.add_done_callback(lambda future: results.append(future.result()))
+    member.apply(logs[:1])
+    placement.indexes = range(2, 4)
+    member.apply(logs[1:])
+    assert results == [2, 3]
+
+
+def test_entry_before_an_earlier_request_casts_no_doubt_on_a_later_one():
+    member, logs = Member(), equal_commands("223")
+    first, second = member.forward(b"x"), member.forward(b"x")
+    first.indexes, second.is_abandoned = range(3, 4), True
+    member.apply(logs[:2])
+    member.apply(logs[2:])
+    assert member.fates(first) + member.fates(second) == [3, "resent"]
+
+
 class Queue(ForwardedCommands):
     def __init__(self):
         super().__init__(server("2", max_command_bytes=100), TERM)

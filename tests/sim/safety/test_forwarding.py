@@ -60,6 +60,89 @@ def test_undelivered_query_says_nothing_about_the_request():
         assert script.finish() == [b"a"] and not refusals
 
 
+def test_truncated_response_counts_as_lost():
+    with WriteScript() as (script, _, n2, _):
+        cuts = [b"\1"]
+        script.network.call_filter = lambda request, send: (
+            replace(send(), data=cuts.pop()) if forwards(request) and cuts else send()
+        )
+        assert script.write(n2, b"a", forward=True).result(1) == 1
+        assert script.finish() == [b"a"]
+
+
+@pytest.mark.parametrize("is_delivered", [False, True])
+def test_request_that_was_refused_is_certainly_not_applied(is_delivered):
+    with WriteScript() as (script, n1, n2, _):
+
+        def refuse(request, send):
+            if forwards(request) and not is_delivered:
+                raise NotDeliveredError("refused")
+            return send()
+
+        script.restart(n1)
+        script.network.call_filter = refuse
+        assert isinstance(script.write(n2, b"a", forward=True, timeout=0.01).exception(0), NotAppliedError)
+
+
+def test_outcome_of_one_request_does_not_release_the_next():
+    with WriteScript() as (script, _, n2, _):
+        replication = script.intercept("hold request", entries_from(3))
+        script.write(n2, b"a", forward=True)
+        script.intercept("hold request", forwards, times=1)
+        second = script.write(n2, b"b", forward=True)
+        script.release(replication)
+        script.write(n2, b"c", forward=True)
+        assert script.finish() == [b"a", b"b", b"c"] and second.result(0) == 2
+
+
+@pytest.mark.parametrize("appended", [0, 1])
+def test_command_that_both_a_late_response_and_the_log_reject_is_sent_again_once(appended):
+    with WriteScript() as (script, n1, n2, n3):
+        reconfigure(n1, max_append_entries=1)
+        script.intercept("lose request", appends, src=n1)
+        if not appended:
+            script.restart(n1)
+        response = script.intercept("hold response", forwards, times=1)
+        last = script.write(n2, b"a", b"b", forward=True)
+        script.scheduler.hold("busy", lambda task: task.name == "pyraft-n2-apply")
+        script.release(response)
+        script.elect(n3)
+        script.until(lambda: n2.raft.applied_index == 3)
+        script.scheduler.unhold("busy")
+        assert script.finish() == [b"a", b"b"] and last.result(0) == 2
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_member_waits_one_election_timeout_for_the_response_of_a_former_leader(arrives):
+    with WriteScript(timeout=1.0) as (script, n1, n2, n3):
+        script.network.call_filter = lambda request, send: delay(send()) if forwards(request) else send()
+
+        def delay(response):
+            script.scheduler.sleep(0.5 if arrives else 60)
+            return response
+
+        write = script.write(n2, b"a", forward=True)
+        n1.raft.leadership_transfer(n3.id).result(1)
+        assert type(write.exception(1.2)) is (type(None) if arrives else OutcomeUnknownError)
+        assert script.finish() == [b"a"]
+
+
+def test_removed_server_forwards_nothing_because_it_would_never_learn_the_outcome():
+    with WriteScript(shutdown_on_remove=False) as (script, n1, n2, _):
+        n1.raft.remove_server(n2.id).result(1)
+        script.run(0.1)
+        script.write(n2, b"a", forward=True)
+        assert script.finish() == []
+
+
+@pytest.mark.parametrize("is_last_to_store", [False, True])
+def test_member_learns_of_the_commit_without_waiting_for_the_commit_timeout(is_last_to_store):
+    with WriteScript(4, commit_timeout=5.0) as (script, _, n2, *others):
+        for server in [n2] if is_last_to_store else others:
+            script.slow_disk(server, 0.02)
+        assert script.write(n2, b"a", forward=True).result(0) == 1
+
+
 def test_later_command_does_not_overtake_a_slow_request():
     with WriteScript() as (script, _, n2, _):
         script.intercept("hold request", forwards, times=1)
@@ -219,3 +302,10 @@ def test_shutdown_reports_only_unsent_commands_as_not_applied():
         n2.raft.shutdown().result(60)
         assert n1.fsm.commands == [b"sent"]
         assert [write.exception(0).outcome_unknown for write in writes] == [True, False]
+
+
+def test_rejected_request_does_not_keep_later_ones_in_the_queue():
+    with WriteScript(max_proposals=1) as (script, _, n2, _):
+        script.intercept("lose request", forwards, times=1)
+        for position in 1, 2:
+            assert script.write(n2, b"a", forward=True, timeout=1.0).result(1) == position

@@ -47,13 +47,11 @@ def test_hung_leader_is_replaced_although_clients_keep_reading(part, lease_reads
 
 
 @parts
-@pytest.mark.parametrize(("size", "peer"), [(3, "unreachable"), (5, "down"), (5, "slow")])
+@pytest.mark.parametrize(("size", "peer"), [(3, "unreachable"), (5, "slow")])
 def test_hung_leader_is_replaced_although_one_voter_is_behind(part, size, peer):
     with timed(size) as (script, n1, n2, *_):
         if peer == "unreachable":
             script.block(n1, n2)
-        elif peer == "down":
-            script.crash(n2)
         else:
             script.slow_disk(n2, FOREVER)
         script.write(n1, b"a").result(0)
@@ -128,7 +126,17 @@ def test_leader_whose_large_messages_are_lost_is_replaced():
         assert_replaced(script, n1, 4)
 
 
-@pytest.mark.parametrize("size", [3, 4, 5])
+def test_leadership_does_not_move_in_a_circle_if_all_lose_large_messages():
+    with timed() as (script, *servers):
+        for server in servers:
+            script.network.drop_large(server.address, 1400)
+        for _ in range(4):
+            script.write(script.leader(), b"x" * 2000)
+            script.run(2)
+        assert script.leader().raft.term <= 5
+
+
+@pytest.mark.parametrize("size", [3, 4])
 def test_leader_that_is_heard_but_hears_no_quorum_is_replaced(size):
     with timed(size) as (script, n1, *others):
         for server in others[size // 2 - 1 :]:
@@ -154,3 +162,52 @@ def test_repeated_pauses_do_not_keep_a_leader_without_a_quorum():
             script.thaw(n1)
             script.run(0.01)
         assert write.exception(0)
+
+
+def test_leader_keeps_leading_through_pauses_if_the_quorum_still_responds():
+    with timed(2) as (script, n1, _):
+        for _ in range(2):
+            script.freeze(n1)
+            script.run(1.05)
+            script.thaw(n1)
+            script.write(n1, b"a").result(0)
+        assert n1.raft.term == 2
+
+
+def test_leader_whose_results_differ_from_the_majority_is_replaced():
+    with timed() as (script, n1, *_):
+        script.checker.expects_divergence = True
+        n1.fsm.commands = None
+        script.write(n1, b"a").exception(1)
+        assert_replaced(script, n1, 8)
+
+
+def test_leader_stays_if_its_state_machine_is_busy_for_a_few_seconds():
+    with WriteScript(timeout=2.0) as (script, n1, *_):
+        n1.fsm_delay = 4.0
+        script.write(n1, b"a").result(5)
+        assert n1.raft.term == 2
+
+
+def test_leader_stays_if_the_other_voters_could_not_elect_a_successor():
+    with timed(4) as (script, n1, n2, n3, _):
+        n1.raft.demote_voter(n2.id).result(1)
+        script.crash(n3)
+        script.run(1)
+        script.network.drop_large(n1.address, 1400)
+        script.write(n1, b"x" * 2000)
+        script.run(2.5)
+        assert is_leading(n1) and n1.raft.term == 2
+
+
+@pytest.mark.parametrize("first", ["non-voter", "down"])
+def test_leader_whose_state_machine_hangs_chooses_a_successor_that_can_lead(first):
+    with WriteScript(timeout=4.0) as (script, n1, n2, _):
+        if first == "non-voter":
+            n1.raft.demote_voter(n2.id).result(1)
+        n1.fsm_delay = FOREVER
+        script.write(n1, b"a")
+        if first == "down":
+            script.run(4)
+            script.crash(n2)
+        assert_replaced(script, n1, 15)

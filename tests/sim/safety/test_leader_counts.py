@@ -8,7 +8,8 @@ import pytest
 
 from pyraft.core.replication.append_entries import RequestBuilder, ResponseHandler
 from pyraft.core.state.events import ForeignLogFound, HigherTermSeen, PeerMatched
-from pyraft.messages import AppendEntriesResponse, RpcHeader
+from pyraft.messages import AppendEntriesResponse, RpcHeader, TimeoutNowRequest
+from pyraft.transport.base import IncomingRpc
 from tests.support.leader_steps import SteppedLeader
 from tests.support.logs import entries, indexes
 from tests.support.nodes import S1_TO_S5, append_request
@@ -79,13 +80,37 @@ def test_late_acknowledgment_does_not_cancel_a_newer_one():
     assert leader.commit_index == 3
 
 
-def test_request_for_one_peer_is_not_reused_for_a_peer_that_needs_another():
+def test_request_for_one_peer_is_not_reused_for_a_peer_that_needs_another(monkeypatch):
     leader = SteppedLeader()
     leader.apply(b"a", b"b", b"c")
     node = leader.node
     builder = RequestBuilder(node.runtime, node.header, peer(leader), node.state.log, None)
+    # A log without checksums, which would otherwise tell the requests apart.
+    monkeypatch.setattr(type(node.state.log.checksum), "encode_at", lambda self, position: b"")
     for first in 4, 3, 5:
         assert indexes(builder.build(first).entries) == list(range(first, 6))
     assert builder.build(5) is builder.build(5)
     leader.commit()
     assert builder.build(5).leader_commit_index == 5
+    for index in 6, 7:
+        leader.apply(b"d")
+        assert indexes(builder.build(index).entries) == [index]
+
+
+def test_leader_steps_down_for_a_second_leader_in_its_term():
+    rpc = IncomingRpc(append_request(1), lambda response: None)
+    assert SteppedLeader().leader._on_rpc(rpc).pending_rpc is rpc
+
+
+def test_leader_rejects_a_late_order_to_campaign():
+    responses = []
+    SteppedLeader().serve(IncomingRpc(TimeoutNowRequest(RpcHeader("s2", "s2")), responses.append))
+    assert "it is the leader" in str(responses[0])
+
+
+def test_commit_does_not_allow_reads_again_while_a_restore_forbids_them():
+    leader = SteppedLeader()
+    leader.apply(b"a")
+    leader.node.leadership.is_readable = False
+    leader.commit()
+    assert not leader.node.leadership.is_readable

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from pyraft.messages import StandingRequest, TimeoutNowRequest
+from pyraft.messages import StandingRequest, StandingResponse, TimeoutNowRequest
 from tests.support.write_scripts import WriteScript, appends, entries_from, is_leading, pre_votes, votes
 
 with_and_without_pre_vote = pytest.mark.parametrize("pre_vote", [False, True])
@@ -133,6 +135,34 @@ def test_leader_that_has_voted_in_a_later_term_commits_nothing_more():
         assert script.finish() == []
 
 
+@pytest.mark.parametrize("term", [2, 4])
+def test_vote_that_names_another_term_does_not_count(term):
+    with WriteScript() as (script, n1, n2, _):
+        script.crash(n1)
+        script.network.call_filter = lambda request, send: replace(send(), term=term)
+        script.campaign(n2)
+        assert not is_leading(n2)
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_server_at_another_address_leads_only_if_it_is_no_copy_of_a_running_one(is_copy):
+    with WriteScript() as (script, n1, n2, _):
+
+        def answer_as_the_original(request, send):
+            if is_copy and isinstance(request, StandingRequest):
+                script.scheduler.sleep(0.05)
+                return StandingResponse(request.header, 2, 2, script.configuration)
+            return send()
+
+        script.crash(n1)
+        node = n2.raft._node.context
+        node.header = replace(node.header, addr="elsewhere:7000")
+        script.network.slow(n2.address, n2.address, 0.02)
+        script.network.call_filter = answer_as_the_original
+        script.campaign(n2)
+        assert n2.raft.metrics()["leaderships_total"] == (0 if is_copy else 1)
+
+
 def test_non_voter_does_not_help_to_elect():
     with WriteScript(4) as (script, n1, _, n3, n4):
         n1.raft.demote_voter(n4.id).result(1)
@@ -160,6 +190,7 @@ def test_wiped_voter_does_not_elect_a_candidate_that_lacks_a_write(pre_vote, joi
     with WriteScript(pre_vote=pre_vote) as (script, n1, _, n3):
         lose_a_copy(script, joining)
         script.campaign(n3)
+        assert not joining or "does not vote" in n3.raft._node.context.problems.failure_reason("n2")
         script.restart(n1)
         script.elect(n1)
         assert script.finish() == [b"a"]
