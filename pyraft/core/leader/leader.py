@@ -240,7 +240,7 @@ class Leader:
 
     def _on_matched(self, event: PeerMatched) -> None:
         replication = event.replication
-        if not replication.alive or replication.leadership is not self._leadership:
+        if not replication.alive:
             return
         if replication.is_foreign and event.index:  # a match at index 0 proves nothing: it holds for any log
             replication.is_foreign = False
@@ -261,7 +261,7 @@ class Leader:
 
     def _on_foreign_log(self, replication: PeerReplication, advertised: str) -> None:
         """Record that a peer has a foreign log, log it once, and fail a pending request to add that peer."""
-        if replication.is_foreign or not replication.alive or replication.leadership is not self._leadership:
+        if replication.is_foreign or not replication.alive:
             return
         text = replication.foreign_text = describe_foreign(replication.peer, self._node.id, advertised)
         replication.is_foreign = True

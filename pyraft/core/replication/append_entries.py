@@ -231,7 +231,7 @@ class ResponseHandler:
         """
         replication = self._replication
         term = replication.leadership.term
-        if response.foreign or (not response.success and self.is_foreign_log(response)):
+        if response.foreign or self.is_foreign_log(response):
             self._to_main(ForeignLogFound(replication, response.header.addr))
         elif response.term > term:
             self._to_main(HigherTermSeen(replication, response.term))

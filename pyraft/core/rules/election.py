@@ -247,4 +247,4 @@ def is_elected(configuration: Configuration, votes: Collection[str]) -> bool:
     """Return whether the server IDs in ``votes`` form a quorum of ``configuration``."""
     voters = configuration.voters
     granted = sum(1 for voter in voters if voter.id in votes)
-    return bool(voters) and granted >= majority(len(voters))
+    return granted >= majority(len(voters))
