@@ -1,5 +1,6 @@
 """In-process test clusters whose servers can be partitioned, wiped, stopped and restarted.
 
+A cluster is settled when a test receives it, and its timers outlast a stall of the machine.
 All helpers wait for conditions instead of sleeping for a fixed time.
 """
 
@@ -7,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import random
 import shutil
 import sys
 import threading
@@ -36,15 +36,20 @@ from pyraft import (
     RaftState,
     bootstrap_cluster,
 )
+from pyraft.core.state.events import LeaderGone
 from pyraft.logstore import InmemStore
 from pyraft.snapshots import DiscardSnapshotStore, SnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport, Transport
 
 WAIT_TIMEOUT = 40.0
 """Seconds to wait for an expected condition before the test fails."""
+STABLE_TIMEOUT = 2.0
+"""An election timeout, in seconds, that outlasts a stall of a busy machine."""
+SINGLE_SERVER_TIMEOUT = 0.05
+"""The timeout for single-server clusters, which need no heartbeats."""
 
 
-def config(timeout: float = 0.3, **changes: object) -> Config:
+def config(timeout: float = STABLE_TIMEOUT, **changes: object) -> Config:
     """Return a test configuration with ``timeout`` as the heartbeat, election and lease timeout.
 
     The default keeps a leader stable on a busy two-core machine. Use less only for single servers.
@@ -57,12 +62,6 @@ def config(timeout: float = 0.3, **changes: object) -> Config:
         **changes,
     }
     return Config(**values)  # type: ignore[arg-type]
-
-
-STABLE_TIMEOUT = 2.0
-"""An election timeout, in seconds, that is long enough for a busy machine."""
-SINGLE_SERVER_TIMEOUT = 0.05
-"""The timeout for single-server clusters, which need no heartbeats."""
 
 
 class Recorder(FSM):
@@ -146,16 +145,42 @@ def assert_no_thread_leak():
     eventually(lambda: not set(threading.enumerate()) - before, "third-party threads have exited")
 
 
-class EarlyElectionRandom:
-    """A random source that shortens a server's first election timeout to speed up tests."""
+def settle(rafts: Iterable[Raft]) -> Raft:
+    """Return the leader of the running ``rafts`` once all of them have applied an entry of its term."""
+    rafts = list(rafts)
+    leader = elect(rafts)
+    index = leader.commit_index
+    eventually(
+        lambda: all(raft.applied_index >= index and raft.leader_id for raft in rafts),
+        f"every server has applied entry {index}: {rafts}",
+    )
+    return leader
 
-    def __init__(self, rng: random.Random, timeout: float) -> None:
-        self._rng = rng
-        self._first = min(0.05 / timeout - 1, 0.0)  # the timeout is multiplied by (1 + this)
 
-    def random(self) -> float:
-        first, self._first = self._first, 0.0
-        return first or self._rng.random()
+def elect(rafts: Iterable[Raft]) -> Raft:
+    """Return the latest leader among ``rafts`` once it has committed an entry of its term.
+
+    Servers that have had no leader since they started do not wait for an election timeout.
+    """
+    rafts = list(rafts)
+    has_campaigned = False
+
+    def established_leader() -> Raft | None:
+        nonlocal has_campaigned
+        running = [raft for raft in rafts if raft.state is not RaftState.SHUTDOWN]
+        if leaders := [raft for raft in running if raft.state is RaftState.LEADER]:
+            leader = max(leaders, key=lambda raft: raft.term)
+            return leader if leader._state.log.term_at(leader.commit_index) == leader.term else None
+        if running and not has_campaigned and all(map(_awaits_first_election, running)):
+            candidate = max(running, key=lambda raft: (raft._state.may_campaign, raft._state.log.last))
+            has_campaigned = candidate.campaign().exception(WAIT_TIMEOUT) is None
+        return None
+
+    return eventually(established_leader, f"a leader has committed in its term: {rafts}")
+
+
+def _awaits_first_election(raft: Raft) -> bool:
+    return raft.state is RaftState.FOLLOWER and raft.last_contact is None and raft.last_index > 0
 
 
 @dataclass
@@ -262,18 +287,18 @@ class Cluster:
     # Starting and stopping servers
 
     def start(self, *ids: str) -> Cluster:
-        """Start the servers ``ids``, or all servers that are not running."""
-        first_of_all = not any(member.runs for member in self.members.values())
-        starting = ids or [member.id for member in self.members.values() if not member.runs]
-        for id in starting:
-            is_last = id == starting[-1]
-            self._start(self.members[id], is_eager=first_of_all and is_last and len(starting) > 1)
+        """Start the servers ``ids``, or all that are not running. Without ``ids``, a new cluster is settled."""
+        is_new = all(member.raft is None for member in self.members.values())
+        for id in ids or [member.id for member in self.members.values() if not member.runs]:
+            self._start(self.members[id])
+        if is_new and not ids:
+            self.settle()
         return self
 
     def join(self, id: str) -> Member:
         """Start an additional server without a configuration."""
         member = self._add_member(id, joins=True)
-        self._start(member, is_eager=False)
+        self._start(member)
         return member
 
     def transport(self, id: str) -> Transport:
@@ -285,7 +310,7 @@ class Cluster:
             return self._connect(member.address)
         return InmemTransport(self._network, member.address)
 
-    def _start(self, member: Member, is_eager: bool) -> None:
+    def _start(self, member: Member) -> None:
         member.fsm = self._make_fsm()
         transport = self.transport(member.id)
         if self._root is not None:
@@ -299,9 +324,6 @@ class Cluster:
             )
         else:
             member.raft = self._from_parts(member, transport)
-        if is_eager:
-            context = member.raft._node.context
-            context.rng = EarlyElectionRandom(context.rng, self.settings.heartbeat_timeout)
         member.raft.start()
 
     def _from_parts(self, member: Member, transport: Transport) -> Raft:
@@ -358,20 +380,23 @@ class Cluster:
     # Roles and partitions
 
     def leader(self, among: Iterable[str] | None = None) -> Member:
-        """Wait for a leader and return it. If there are several, return the one with the highest term."""
-        ids = list(self.members if among is None else among)
+        """Return the latest leader once it has committed an entry of its term.
 
-        def leading() -> Member | None:
-            leaders = [
-                member
-                for member in (self.members[id] for id in ids)
-                if member.raft is not None and member.raft.state is RaftState.LEADER
-            ]
-            return max(leaders, key=lambda member: member.raft.term, default=None)
+        Followers of a server that has stopped, or is not ``among`` the given ones, do not wait for a timeout.
+        """
+        members = [self.members[id] for id in (self.members if among is None else among)]
+        running = {member.id: member.raft for member in members if member.runs}
+        for raft in running.values():
+            term = raft.term
+            if raft.leader_id in self.members.keys() - running.keys():
+                raft._node.context.inbox.put(LeaderGone(term))
+        return self.members[elect(running.values()).config.local_id]
 
-        found = eventually(leading, f"one of {', '.join(ids)} leads: {self.describe()}")
-        assert isinstance(found, Member)
-        return found
+    def settle(self) -> Member:
+        """Return the leader once every running server has applied all that it has committed so far."""
+        self.leader()
+        leader = settle(member.raft for member in self.members.values() if member.runs)
+        return self.members[leader.config.local_id]
 
     def followers(self, of: Member) -> list[Member]:
         return [member for member in self.members.values() if member is not of]
@@ -489,9 +514,7 @@ def start_single_server(fsm: FSM | None = None, **changes: object) -> Raft:
     """Start an in-memory single-server cluster and return the server once it is the leader."""
     changes.setdefault("timeout", SINGLE_SERVER_TIMEOUT)
     cluster = Cluster(["n1"], settings=config(**changes), fsm=lambda: fsm or Recorder())
-    raft = cluster.start().members["n1"].raft
-    cluster.leader()
-    return raft
+    return cluster.start().members["n1"].raft
 
 
 def members_of(raft):
