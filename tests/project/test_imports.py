@@ -29,7 +29,7 @@ def test_every_module_is_imported_without_a_warning():
 
 
 BROKEN_IMPORT = """
-import sys, {package}
+import importlib, sys, {package}
 class Broken:
     def find_spec(name, path, target):
         raise AttributeError("the real cause")

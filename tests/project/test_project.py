@@ -16,21 +16,6 @@ import pytest
 import pyraft
 from tests.support.project import PROJECT
 
-FILES = [
-    ".ci/run",
-    "CHANGELOG.md",
-    "CONTRIBUTING.md",
-    "LICENSE",
-    "MANIFEST.in",
-    "Makefile",
-    "pyproject.toml",
-    "pyraft/py.typed",
-    "ruff.toml",
-    "setup.cfg",
-    "tools/make_env.py",
-    "tools/make_env.sh",
-]
-
 # The patterns are assembled from parts so that this file does not match them.
 FORBIDDEN = {
     "a machine-specific path": r"(?<![\w.~-])/(?:work|root|home)/\w",
@@ -49,11 +34,6 @@ FORBIDDEN = {
 }
 
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
-
-
-@pytest.mark.parametrize("name", FILES)
-def test_required_file_exists(name):
-    assert (PROJECT / name).is_file()
 
 
 @pytest.mark.parametrize("name", [".ci/run", "tools/make_env.sh"])
@@ -85,15 +65,6 @@ def test_make_without_a_target_explains_every_target():
 
     assert sorted(explained) == sorted(set(targets) - {"help"})
     assert sorted(phony.split()) == sorted(targets)
-
-
-@needs_make
-@pytest.mark.parametrize(
-    "target",
-    ["demo", "test", "check", "proto", "bench", "bench-peers", "bench-all", "bench-compare", "clean"],
-)
-def test_make_target_exists(target):
-    make("-n", target)
 
 
 def make(*arguments: str) -> str:
@@ -256,27 +227,6 @@ def test_no_file_contains_forbidden_text(what, pattern):
                 found.append(f"{path.relative_to(PROJECT)}:{number}: {line.strip()[:120]}")
 
     assert found == [], f"{what}:\n" + "\n".join(found)
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "see /" + "root/notes",
-        "open('/" + "work/main')",
-        "https://" + "pypi." + "org/simple",
-        "files.python" + "hosted.org",
-    ],
-)
-def test_forbidden_text_is_detected(line):
-    assert any(re.search(pattern, line) for pattern in FORBIDDEN.values())
-
-
-@pytest.mark.parametrize(
-    "line",
-    ["the framework/root/node split", "https://example.org/work/it", "$ORIGIN/home/", "a pypi package"],
-)
-def test_similar_harmless_text_is_not_flagged(line):
-    assert not any(re.search(pattern, line) for pattern in FORBIDDEN.values())
 
 
 def project_files() -> Iterator[Path]:

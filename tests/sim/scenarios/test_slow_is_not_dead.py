@@ -211,12 +211,17 @@ def test_a_leader_without_a_possible_successor_stays_and_keeps_reporting_the_pee
 
 def test_a_leader_on_a_narrow_link_stays(start, monkeypatch):
     cluster = settled(start)
+    leader = cluster.leader()
+    term = leader.raft.term
     draw = cluster.network.draw_delay
     monkeypatch.setattr(
         cluster.network, "draw_delay", lambda src, dst, size: draw(src, dst, size) + size / 4000
     )
 
-    submit(cluster, cluster.leader(), LARGE).result(30)
+    submit(cluster, leader, LARGE).result(30)
+    cluster.run(5)  # A transfer completes only after the write.
+
+    assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
 
 
 def test_a_leader_whose_disk_degrades_gradually_gives_way(start):
