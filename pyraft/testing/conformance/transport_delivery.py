@@ -85,7 +85,8 @@ class _Requests:
         if (
             not self._is_rejected
         ):  # The limit is for a transport that runs the handler on the sender's thread.
-            self._released.wait(_TIMEOUT + _SHORT_TIMEOUT)
+            self._released.wait(_TIMEOUT)
+            self._released.wait(_SHORT_TIMEOUT)  # The sender times out first, even after a pause.
         return TransportError("boom 42")
 
     def _receive(self, request: Request) -> RaftError | None:

@@ -190,9 +190,11 @@ class _BackgroundCall(Generic[T]):
 
     def result(self, timeout: float | None = None) -> T:
         timeout = timeout or _EVENT_TIMEOUT
-        try:
-            outcome = self._done.get(timeout=timeout)
-        except Empty:
+        for _ in range(10):  # A pause of the process uses up only one of these waits.
+            with suppress(Empty):
+                outcome = self._done.get(timeout=timeout / 10)
+                break
+        else:
             self.timed_out = True
             error = AssertionError(f"a call did not return within {timeout:g} s")
             raise error.with_traceback(self._traceback()) from None
