@@ -37,6 +37,7 @@ from tests.support.clusters import (
     config,
     eventually,
     members_of,
+    shorten_timers,
     start_single_server,
 )
 from tests.support.logs import entries
@@ -235,11 +236,12 @@ def test_row_32_snapshot_without_new_entries_returns_the_latest_snapshot():
 
 
 def test_row_37_leader_steps_down_after_losing_its_only_follower():
-    with Cluster(["n1", "n2"], settings=config(0.3)) as cluster:
+    with Cluster(["n1", "n2"]) as cluster:
         leader = cluster.start().leader()
         other = cluster.followers(leader)[0]
         changes = leader.raft.leadership_changes()
         cluster.cut_off(other.id)
+        shorten_timers(leader.raft)
 
         assert changes.get(WAIT_TIMEOUT) is False
         eventually(

@@ -8,7 +8,7 @@ from pyraft.core.rules.election import CatchUpTarget, HardState, would_vote
 from pyraft.errors import TransportError, UnsupportedProtocolError
 from pyraft.messages import RequestPreVoteRequest, RequestPreVoteResponse, RequestVoteRequest
 from pyraft.transport import InmemTransport
-from tests.support.clusters import eventually
+from tests.support.clusters import eventually, shorten_timers
 from tests.support.logs import last_position
 from tests.support.nodes import (
     S1_TO_S3,
@@ -88,7 +88,9 @@ def test_server_that_loses_pre_vote_does_not_increment_its_term():
 
 
 def test_server_that_wins_pre_vote_campaigns_in_the_proposed_term():
-    with scripted_cluster(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster() as s:
+        s.s3.mute = True
+        s.raft.campaign()
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
         pre_vote = s.s2.received(RequestPreVoteRequest)[-1]
@@ -104,7 +106,7 @@ def test_server_adopts_higher_term_from_pre_vote_rejection():
 
 
 def test_voter_without_pre_vote_support_counts_as_granting():
-    with scripted_cluster(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster() as s:
         for old in (s.s2, s.s3):
             original = old.answer
 
@@ -116,6 +118,7 @@ def test_voter_without_pre_vote_support_counts_as_granting():
 
             old.answer = answer
 
+        s.raft.campaign()
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
 
@@ -128,13 +131,14 @@ def test_voter_whose_transport_lacks_pre_vote_counts_as_granting(monkeypatch):
         return call(self, peer, request, timeout)
 
     monkeypatch.setattr(InmemTransport, "call", call_without_pre_vote)
-    with scripted_cluster(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster() as s:
+        s.raft.campaign()
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
 
 def test_late_pre_vote_grants_do_not_count_in_a_later_election():
     # s1 proposes term 2, but the responses carry the term of an earlier election.
-    with scripted_cluster(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster() as s:
         for peer in (s.s2, s.s3):
             original = peer.answer
 
@@ -146,6 +150,7 @@ def test_late_pre_vote_grants_do_not_count_in_a_later_election():
 
             peer.answer = answer
 
+        shorten_timers(s.raft)
         eventually(lambda: len(s.s2.received(RequestPreVoteRequest)) >= 3)
 
         assert not s.s2.received(RequestVoteRequest)

@@ -1,11 +1,10 @@
 """§5.2: elections, split votes, randomized timeouts; Figure 2, Rules for Servers (followers, candidates)."""
 
 import random
-import time
 
 import pytest
 
-from pyraft import RaftState
+from pyraft import Observer, RaftState
 from pyraft.core.roles.base import RoleName
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
@@ -19,8 +18,10 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
-from tests.support.clusters import eventually
+from pyraft.testing import SimCluster
+from tests.support.clusters import eventually, shorten_timers
 from tests.support.nodes import S1_TO_S3, S1_TO_S5, append_request, scripted_cluster, server, vote_request
+from tests.support.simulated import QUICK, follower, put
 
 SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
 
@@ -43,10 +44,11 @@ def test_cluster_without_voters_elects_no_leader():
 
 def test_repeated_grants_from_one_voter_count_once():
     # Only s2 grants its vote. However often it responds, two of five votes are not a quorum.
-    with scripted_cluster(("s2", "s3", "s4", "s5"), **SHORT_TIMEOUTS) as s:
+    with scripted_cluster(("s2", "s3", "s4", "s5")) as s:
         for silent in (s.s3, s.s4, s.s5):
             silent.mute = True
 
+        shorten_timers(s.raft)
         eventually(lambda: len(s.s2.received(RequestPreVoteRequest)) >= 3)
 
         assert s.raft.state is not RaftState.LEADER
@@ -91,7 +93,7 @@ def test_several_heartbeats_are_sent_per_heartbeat_timeout():
 
 
 def test_follower_without_leader_contact_starts_an_election():
-    with scripted_cluster(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster(["s2"], heartbeat_timeout=0.02, leader_lease_timeout=0.02) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
         asked = s.s2.received(RequestVoteRequest)[0]
@@ -100,12 +102,13 @@ def test_follower_without_leader_contact_starts_an_election():
 
 
 def test_candidate_increments_term_and_votes_for_itself_before_requesting_votes():
-    with scripted_cluster(pre_vote=False, votes=False, **SHORT_TIMEOUTS) as s:
+    with scripted_cluster(pre_vote=False, votes=False) as s:
+        s.raft.campaign()
         eventually(lambda: s.s2.received(RequestVoteRequest))
 
         ballot = s.raft._state.hard_state
         assert ballot.voted_for == "s1"
-        assert ballot.term >= s.s2.received(RequestVoteRequest)[0].term == 2
+        assert ballot.term == s.s2.received(RequestVoteRequest)[0].term == 2
 
 
 def test_split_vote_leads_to_a_new_election_in_a_new_term():
@@ -116,13 +119,12 @@ def test_split_vote_leads_to_a_new_election_in_a_new_term():
 
         eventually(lambda: s.raft.state is RaftState.LEADER)
         terms = [request.term for request in s.s2.received(RequestVoteRequest)]
-        assert terms == sorted(terms)
+        assert len(set(terms)) == len(terms)  # Each request has its own thread, so they arrive in any order.
 
 
 def test_candidate_follows_a_leader_of_its_own_term():
-    with scripted_cluster(
-        votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
-    ) as s:
+    with scripted_cluster(votes=False, pre_vote=False) as s:
+        s.raft.campaign()
         eventually(lambda: s.raft.state is RaftState.CANDIDATE and s.raft.term == 2)
 
         response = s.s3.sends(append_request(2, leader="s3"))
@@ -132,9 +134,8 @@ def test_candidate_follows_a_leader_of_its_own_term():
 
 
 def test_candidate_rejects_leader_with_stale_term():
-    with scripted_cluster(
-        votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
-    ) as s:
+    with scripted_cluster(votes=False, pre_vote=False) as s:
+        s.raft.campaign()
         eventually(lambda: s.raft.state is RaftState.CANDIDATE and s.raft.term == 2)
 
         response = s.s3.sends(append_request(1, leader="s3"))
@@ -144,30 +145,27 @@ def test_candidate_rejects_leader_with_stale_term():
 
 
 def test_candidate_steps_down_and_adopts_a_higher_term():
-    with scripted_cluster(
-        votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
-    ) as s:
+    with scripted_cluster(votes=False, pre_vote=False) as s:
         s.s2.term = s.s3.term = 9
 
+        s.raft.campaign()
         eventually(lambda: s.raft.term >= 9)
 
         # The server campaigns again later, in a new term.
+        shorten_timers(s.raft)
         eventually(lambda: any(request.term > 9 for request in s.s2.received(RequestVoteRequest)))
 
 
 def test_follower_that_receives_heartbeats_starts_no_election():
-    with scripted_cluster(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3) as s:
-        s.s2.sends(append_request(5))
-        began = heard = time.monotonic()
+    with SimCluster(3, seed=1, config=QUICK) as cluster:
+        put(cluster, "x", "first")
+        cluster.run(QUICK.heartbeat_timeout)
+        observer = Observer()
+        follower(cluster).raft.register_observer(observer)
 
-        while heard - began < 0.7:  # longer than the maximum randomized timeout
-            accepted = s.s2.sends(append_request(5)).success
-            before, heard = heard, time.monotonic()
-            if heard - before > 0.25:
-                pytest.skip("this machine is too busy to send heartbeats in time")
-            assert accepted
+        cluster.run(5 * QUICK.heartbeat_timeout)
 
-        assert not s.s3.received(RequestPreVoteRequest)
+        assert observer.observed_total == 0
 
 
 # Leaders

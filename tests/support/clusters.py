@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -45,6 +45,8 @@ WAIT_TIMEOUT = 40.0
 """Seconds to wait for an expected condition before the test fails."""
 STABLE_TIMEOUT = 2.0
 """An election timeout, in seconds, that outlasts a stall of a busy machine."""
+EXPIRING_TIMEOUT = 1.0
+"""A timeout that a test waits out, but that must not expire during a stall before the operation has begun."""
 SINGLE_SERVER_TIMEOUT = 0.05
 """The timeout for single-server clusters, which need no heartbeats."""
 
@@ -52,7 +54,8 @@ SINGLE_SERVER_TIMEOUT = 0.05
 def config(timeout: float = STABLE_TIMEOUT, **changes: object) -> Config:
     """Return a test configuration with ``timeout`` as the heartbeat, election and lease timeout.
 
-    The default keeps a leader stable on a busy two-core machine. Use less only for single servers.
+    The default keeps a leader stable on a busy two-core machine. Use less only for single servers, or
+    in a test that tolerates an election at any moment.
     """
     values: dict[str, object] = {
         "heartbeat_timeout": timeout,
@@ -181,6 +184,15 @@ def elect(rafts: Iterable[Raft]) -> Raft:
 
 def _awaits_first_election(raft: Raft) -> bool:
     return raft.state is RaftState.FOLLOWER and raft.last_contact is None and raft.last_index > 0
+
+
+def shorten_timers(raft: Raft, timeout: float = 0.05) -> None:
+    """Shorten the timeouts of a running server, once the test is ready for them to expire."""
+    raft._node.reload(
+        replace(
+            raft.config, heartbeat_timeout=timeout, election_timeout=timeout, leader_lease_timeout=timeout
+        )
+    )
 
 
 @dataclass
@@ -327,9 +339,7 @@ class Cluster:
         member.raft.start()
 
     def _from_parts(self, member: Member, transport: Transport) -> Raft:
-        import dataclasses
-
-        settings = dataclasses.replace(self.settings, local_id=member.id)
+        settings = replace(self.settings, local_id=member.id)
         if member.snapshots is None:
             member.snapshots = self._make_snapshots()
         snapshots = member.snapshots

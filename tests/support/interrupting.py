@@ -48,11 +48,12 @@ class InterruptingThread:
     def __init__(self, intrude):
         self._told = threading.Event()
         self._inside = threading.Lock()
-        self._thread = threading.Thread(target=self._main, args=[intrude])
+        self._thread = threading.Thread(target=self._main, args=[intrude], daemon=True)
         self._thread.start()
 
     def _main(self, intrude):
-        self._told.wait(0.5)
+        for _ in range(10):  # A stall uses up only one of these waits.
+            self._told.wait(0.05)
         with self._inside:
             self._told.set()
         intrude()

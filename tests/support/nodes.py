@@ -240,6 +240,12 @@ class ScriptedPeer:
         self.transport = InmemTransport(network, id)
         self.transport.serve(self)
 
+    @property
+    def is_cooperative(self) -> bool:
+        return not (
+            self.mute or self.holds_appends or self.is_strict or vars(self).keys() & {"answer", "receive"}
+        )
+
     def receive(self, rpc: IncomingRpc) -> None:
         request = rpc.request
         if isinstance(request, AppendEntriesRequest) and request.entries and not request.term:
@@ -307,11 +313,16 @@ class ScriptedCluster:
             raise AttributeError(name) from None
 
     def become_leader(self) -> None:
-        """Make s1 the leader through a transfer from the first peer, without waiting for an election timeout."""
+        """Make s1 the leader through a transfer from the first peer, without waiting for an election timeout.
+
+        Also wait for its first commit, unless the test has scripted the store or a peer.
+        """
         first = next(iter(self.peers.values()))
         first.sends(append_request(self.raft.term + 1, leader=first.id))
         first.sends(TimeoutNowRequest(RpcHeader(first.id, first.id)))
         eventually(lambda: self.raft.leader_id == "s1", "s1 leads")
+        if type(self.store) is InmemStore and all(peer.is_cooperative for peer in self.peers.values()):
+            eventually(lambda: self.raft.commit_index == self.raft.last_index, "s1 has committed in its term")
 
 
 @contextmanager

@@ -188,9 +188,9 @@ def test_catch_up_target_survives_restart(tmp_path):
         cluster.network.partition()
         cluster.start(victim.id)
         eventually(lambda: is_catching_up(victim), "the wiped server has a catch-up target")
-        was = hard_state(victim).catch_up
 
         cluster.stop(victim.id)
+        was = hard_state(victim).catch_up
         cluster.cut_off(leader.id)
         cluster.start(victim.id)
 
@@ -205,7 +205,7 @@ def test_server_wiped_after_first_vote_does_not_vote_again_in_that_term(tmp_path
     settings = config(0.5, pre_vote=False)
     with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
         cluster.network.drop(when=lambda message: isinstance(message, RequestVoteResponse))
-        cluster.start()
+        cluster.start(*cluster.members)
         eventually(
             lambda: hard_state(cluster.members["n2"]).voted_for in ("n1", "n3"), "n2 has voted for a peer"
         )
@@ -239,7 +239,7 @@ def test_server_wiped_during_first_election_rejoins(tmp_path):
                 return False
 
             cluster.network.drop(when=count_messages)
-            cluster.start()
+            cluster.start(*cluster.members)
             for _ in range(count):
                 assert seen.acquire(timeout=WAIT_TIMEOUT)
             cluster.stop("n2")
@@ -520,7 +520,7 @@ class Crash(Exception):
 
 def test_crash_between_hard_state_and_bootstrap_entry_is_repaired_on_restart(tmp_path, monkeypatch):
     # The timeout is long enough that the other two do not elect a leader before n1 has queried them.
-    with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=config(1.0)) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path) as cluster:
 
         def crash(node, configuration):
             if node.id == "n1":
@@ -529,8 +529,7 @@ def test_crash_between_hard_state_and_bootstrap_entry_is_repaired_on_restart(tmp
 
         begin = discovery.write_bootstrap_entry
         monkeypatch.setattr(discovery, "write_bootstrap_entry", crash)
-        for id in cluster.members:  # one at a time, or one of them would campaign immediately
-            cluster.start(id)
+        cluster.start(*cluster.members)
         n1 = cluster.members["n1"]
         assert n1.raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert hard_state(n1).voted_for == "n1"
@@ -652,7 +651,7 @@ def test_wiped_server_also_waits_for_voters_added_after_bootstrap(tmp_path, capl
         cluster.start().write(3)
         new = cluster.join("n4")
         cluster.change(lambda raft: raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT))
-        cluster.write(1)
+        cluster.check_nothing_lost()
         victim = next(id for id in ("n1", "n2", "n3") if cluster.members[id].raft.state.value != "Leader")
         cluster.stop(victim)
         cluster.wipe(victim)

@@ -45,7 +45,7 @@ def test_leader_reports_lost_entries_when_follower_restores_older_copy(tmp_path,
 @pytest.fixture
 def cluster(tmp_path):
     """A stopped cluster with two committed writes and a copy of n1's directory."""
-    with Cluster(root=tmp_path, settings=config(1.0)) as made:
+    with Cluster(root=tmp_path) as made:
         made.start().write(2)
         eventually(
             lambda: all(len(m.fsm.applied) == 2 for m in made.members.values()), "all servers have applied it"
@@ -57,8 +57,9 @@ def cluster(tmp_path):
 
 def start_copy(cluster, tmp_path):
     transport = InmemTransport(cluster.network, "copy.test:1")
-    copy = Raft.open(tmp_path / "copy", id="n1", fsm=Recorder(), transport=transport, config=FAST)
+    copy = Raft.open(tmp_path / "copy", id="n1", fsm=Recorder(), transport=transport, config=config())
     copy.start()
+    copy.campaign()
     return copy
 
 
@@ -66,9 +67,9 @@ def test_copy_does_not_become_leader_while_original_runs(cluster, tmp_path):
     """The copy and n2 would form one majority, and the original and n3 another."""
     cluster.start("n1", "n2")
     with start_copy(cluster, tmp_path) as copy:
-        cluster.write(1, among=("n1", "n2"))
         message = "another server with ID 'n1' is running at the configured address 'n1.test:1'"
         eventually(lambda: message in "".join(copy.status().problems), "the copy reports the duplicate ID")
+        cluster.write(1, among=("n1", "n2"))
         with pytest.raises(TimeoutError, match="copy of its data directory"):
             copy.wait_for_leader(0.01)
         assert copy.metrics()["leaderships_total"] == 0

@@ -2,15 +2,22 @@
 
 import logging
 import shutil
-from dataclasses import replace
 
 import pytest
 
 from pyraft import ForeignLogError, Raft
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config, eventually
+from tests.support.clusters import (
+    SINGLE_SERVER_TIMEOUT,
+    WAIT_TIMEOUT,
+    Recorder,
+    config,
+    eventually,
+    settle,
+    shorten_timers,
+)
 
-CONFIG = config(0.3)
+CONFIG = config()
 
 
 class Servers:
@@ -124,7 +131,7 @@ MEMBERS = {id: id for id in ("n1", "n2", "n3")}
 def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
     for id in MEMBERS:
         servers.open(id, bootstrap=MEMBERS)
-    leader = eventually(lambda: current_leader(servers), "a leader is elected")
+    leader = settle(servers.running.values())
     for number in range(5):
         leader.apply(b"%d" % number).result(WAIT_TIMEOUT)
     away = next(id for id in MEMBERS if id != leader.status().id)
@@ -180,15 +187,12 @@ def test_diverged_copy_of_cluster_does_not_overwrite_the_original(servers):
     pair = {id: id for id in ("n1", "n2")}
 
     def run_cluster(count, word, folder="", settings=CONFIG):
-        # Only n1 campaigns, so both copies continue in the same term. With different terms, neither would
+        # One election per run keeps both copies in the same term. With different terms, neither would
         # elect the other or report why.
-        slow = replace(settings, heartbeat_timeout=5.0, election_timeout=5.0)
-        for id in pair:
-            servers.open(id, folder + id, settings if id == "n1" else slow, bootstrap=pair)
+        leader = settle(servers.open(id, folder + id, settings, bootstrap=pair)[0] for id in pair)
         for number in range(count):
-            eventually(lambda: current_leader(servers), "a leader is elected").apply(
-                b"%d %s" % (number, word)
-            ).result(WAIT_TIMEOUT)
+            leader.apply(b"%d %s" % (number, word)).result(WAIT_TIMEOUT)
+        settle(servers.running.values())
         for id in pair:
             if settings is not CONFIG:
                 servers.running[id].snapshot().result(WAIT_TIMEOUT)
@@ -199,10 +203,12 @@ def test_diverged_copy_of_cluster_does_not_overwrite_the_original(servers):
     for id in pair:
         shutil.copytree(servers.home / id, servers.home / f"copy-{id}")
     run_cluster(2, b"of ours")  # the second entry's record marks the first as committed
-    run_cluster(9, b"of the copy", "copy-", config(0.3, trailing_logs=0))
+    run_cluster(9, b"of the copy", "copy-", config(trailing_logs=0))
 
     ours, state = servers.open("n1")
     theirs, _ = servers.open("n2", "copy-n2")
+    shorten_timers(ours)
+    shorten_timers(theirs)
 
     eventually(lambda: ours.metrics()["foreign_logs_total"], "n1 detects the foreign log")
     assert b"0 of the copy" not in state.applied

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import Raft, RaftState
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import WAIT_TIMEOUT, Recorder, assert_no_thread_leak, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, assert_no_thread_leak, config, eventually, settle
 
 ADDRESSES = {"n1": "127.0.0.1:1", "n2": "n2:1", "n3": "n3:1"}
 
@@ -24,7 +24,7 @@ class Site:
         self._home, self._running, self._network = home, running, InmemNetwork()
         self.servers = {}
 
-    def start(self, id, members, seconds=0.2):
+    def start(self, id, members):
         self.servers[id] = self._running.enter_context(
             Raft.open(
                 self._home / id,
@@ -32,7 +32,7 @@ class Site:
                 fsm=Recorder(),
                 transport=InmemTransport(self._network, ADDRESSES.get(id, f"{id}:1")),
                 bootstrap=members,
-                config=config(seconds),
+                config=config(),
             )
         )
 
@@ -43,9 +43,9 @@ class Site:
         return [id for id, raft in self.servers.items() if raft.last_index]
 
     def write_and_list_members(self):
-        leader = self.servers["n1"].wait_for_leader(WAIT_TIMEOUT).id
-        self.servers[leader].apply(b"x").result(WAIT_TIMEOUT)
-        return [server.id for server in self.servers[leader].get_configuration().result().servers]
+        leader = settle(self.servers.values())
+        leader.apply(b"x").result(WAIT_TIMEOUT)
+        return [server.id for server in leader.get_configuration().result().servers]
 
 
 def warned(caplog, *texts):

@@ -18,13 +18,20 @@ from pyraft import (
 from pyraft.core.app_rpc import MAX_APP_RPC_BYTES
 from pyraft.testing import local_cluster
 from pyraft.transport import InmemTransport
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, assert_no_thread_leak, config, eventually
+from tests.support.clusters import (
+    EXPIRING_TIMEOUT,
+    WAIT_TIMEOUT,
+    Cluster,
+    Recorder,
+    assert_no_thread_leak,
+    eventually,
+)
 
 
 @pytest.fixture(params=["memory", "grpc", "tcp"])
 def cluster(request):
     over = {"over_grpc": request.param == "grpc", "over_tcp": request.param == "tcp"}
-    with assert_no_thread_leak(), Cluster(("n1", "n2"), settings=config(1.0), **over) as cluster:
+    with assert_no_thread_leak(), Cluster(("n1", "n2"), **over) as cluster:
         cluster.start()
         cluster.leader()
         yield cluster
@@ -94,7 +101,7 @@ def test_request_times_out_and_in_flight_requests_are_limited(cluster):
 
     leader.answer_with(blocking_handler)
     with pytest.raises(TransportError, match="no response") as late:
-        ask(follower, id, timeout=0.05)
+        ask(follower, id, timeout=EXPIRING_TIMEOUT)
     assert not isinstance(late.value, NotDeliveredError)
     assert inside.acquire(timeout=WAIT_TIMEOUT)
     waiting = [follower.ask(id, b"%d" % number, WAIT_TIMEOUT) for number in range(32)]

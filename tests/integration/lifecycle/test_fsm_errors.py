@@ -11,7 +11,6 @@ from pyraft import (
     FSMFailedError,
     NodeFailedError,
     RaftShutdownError,
-    ReloadableConfig,
 )
 from pyraft.testing import local_cluster
 from tests.support.clusters import (
@@ -19,7 +18,6 @@ from tests.support.clusters import (
     Cluster,
     Recorder,
     assert_no_thread_leak,
-    config,
     eventually,
     start_single_server,
 )
@@ -73,23 +71,11 @@ FATAL = [
 ]
 
 
-def start_with_stable_leader(cluster):
-    """Start the servers with timeouts that a busy machine does not exceed, and return the leader.
-
-    The followers keep a short lease timeout, so that ``reload_config`` can shorten their other timeouts.
-    """
-    cluster.settings = config(WAIT_TIMEOUT, leader_lease_timeout=config().leader_lease_timeout)
-    cluster.start("n1").start("n2")
-    cluster.settings = config(WAIT_TIMEOUT)
-    cluster.start("n3").members["n3"].raft.campaign().result(timeout=WAIT_TIMEOUT)
-    return cluster.leader()
-
-
 @pytest.mark.parametrize("failure", FATAL, ids=repr)
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_server_local_fsm_failure_stops_only_that_server(where, failure):
     with assert_no_thread_leak(), Cluster(fsm=LocallyFailingFSM) as cluster:
-        leader = start_with_stable_leader(cluster)
+        leader = cluster.start().leader()
         cluster.write(3)
         victim = leader if where == "leader" else cluster.followers(of=leader)[0]
         victim.fsm.failure = failure
@@ -113,9 +99,6 @@ def test_server_local_fsm_failure_stops_only_that_server(where, failure):
         else:
             future.result(timeout=WAIT_TIMEOUT)
         victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
-        if where == "leader":
-            for member in cluster.followers(of=leader):
-                member.raft.reload_config(ReloadableConfig.of(config()))
         cluster.write(3, among=[id for id in cluster.members if id != victim.id])
 
         # After a restart with a new FSM that does not fail, the server applies the entry again.
@@ -223,7 +206,7 @@ def test_exception_in_store_configuration_stops_server():
             raise ValueError("mine")
 
     with Cluster(["n1"], fsm=Failing) as cluster:
-        raft = cluster.start().members["n1"].raft
+        raft = cluster.start("n1").members["n1"].raft
         assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert type(raft.failure) is FSMFailedError
         assert "FSM.store_configuration failed at entry 1" in str(raft.failure)

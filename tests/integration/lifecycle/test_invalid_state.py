@@ -12,7 +12,6 @@ import math
 import os
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -46,11 +45,9 @@ from tests.support.clusters import (
     Recorder,
     config,
     eventually,
+    shorten_timers,
     start_single_server,
 )
-
-IMMEDIATE = 2.0
-"""Upper bound, in seconds, for a call that must not block. It allows for a busy machine."""
 
 
 def not_started(id="n1", transport=None, **changes):
@@ -65,8 +62,8 @@ CALLS = {
     "apply_log": lambda raft: raft.apply_log(Log(data=b"x")),
     "barrier": lambda raft: raft.barrier(),
     "bootstrap_cluster": lambda raft: raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))),
-    "wait_for_leader": lambda raft: raft.wait_for_leader(timeout=WAIT_TIMEOUT),
-    "wait_applied": lambda raft: raft.wait_applied(10, timeout=WAIT_TIMEOUT),
+    "wait_for_leader": lambda raft: raft.wait_for_leader(),
+    "wait_applied": lambda raft: raft.wait_applied(10),
 }
 PROPERTIES = [
     "state",
@@ -81,13 +78,13 @@ PROPERTIES = [
 ]
 
 
-def outcome(call, raft):
+def outcome(call, raft, timeout=WAIT_TIMEOUT):
     """Return the error of ``call``, whether it is raised directly or set on the future."""
     try:
         future = call(raft)
     except RaftError as error:
         return error
-    return future.exception(timeout=WAIT_TIMEOUT)
+    return future.exception(timeout)
 
 
 # -- before start, after shutdown --------------------------------------------------------------
@@ -111,10 +108,8 @@ def test_every_call_after_shutdown_fails_immediately(name):
     raft = start_single_server()
     raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
-    started = time.monotonic()
-    error = outcome(CALLS[name], raft)
+    error = outcome(CALLS[name], raft, timeout=0)
 
-    assert time.monotonic() - started < IMMEDIATE
     assert type(error) is RaftShutdownError
     assert error.outcome_unknown is False
     assert "shut down" in str(error)
@@ -210,7 +205,7 @@ def test_wait_for_leader_timeout_names_required_voters():
         ):
             assert words in str(raised.value)
 
-        cluster.start()
+        cluster.start().leader()
         cluster.members["n1"].raft.wait_for_leader(timeout=WAIT_TIMEOUT)
 
 
@@ -333,18 +328,16 @@ def test_apply_from_callback_on_full_queue_fails_immediately():
     seen = []
 
     def again(done):
-        started = time.monotonic()
         for n in range(3):
             future = stuck.raft.apply(b"again %d" % n, timeout=None)
-            seen.append((time.monotonic() - started, future.done() and future.exception()))
+            seen.append(future.done() and future.exception())
 
     # The queue stays full while this callback runs.
     stuck.futures[0].add_done_callback(again)
     stuck.fsm.gate.set()
     eventually(lambda: len(seen) == 3, "the callback returned")
 
-    for seconds, error in seen:
-        assert seconds < IMMEDIATE
+    for error in seen:
         assert type(error) is EnqueueTimeoutError
         assert "pyraft-n1-fsm" in str(error)
         assert "from another thread" in str(error)
@@ -366,9 +359,7 @@ def test_apply_on_asyncio_loop_with_full_queue_fails_immediately():
     stuck = FullQueue()
 
     async def client():
-        started = time.monotonic()
         future = stuck.raft.apply(b"from a coroutine", timeout=None)
-        assert time.monotonic() - started < IMMEDIATE
         assert future.done()
         with pytest.raises(EnqueueTimeoutError, match="asyncio loop"):
             await future
@@ -675,7 +666,7 @@ def test_follower_rejects_commands_and_names_leader():
 
 def test_commands_waiting_for_capacity_fail_when_leader_steps_down():
     """Capacity is freed only as the FSM applies entries, and a leader without a quorum commits none."""
-    settings = config(1.0, max_uncommitted_entries=4, max_proposals=4)
+    settings = config(max_uncommitted_entries=4, max_proposals=4)
     with Cluster(settings=settings) as cluster:
         leader = cluster.start().leader()
         cluster.write()
@@ -690,10 +681,12 @@ def test_commands_waiting_for_capacity_fail_when_leader_steps_down():
             eventually(lambda: leader.raft._proposals._waiting, "another caller waits for capacity")
 
             cluster.cut_off(leader.id)
+            shorten_timers(leader.raft)
 
             queued.append(waits.result(timeout=WAIT_TIMEOUT))
         assert {type(future.exception(timeout=WAIT_TIMEOUT)) for future in in_log} == {LeadershipLostError}
         assert {type(future.exception(timeout=WAIT_TIMEOUT)) for future in queued} == {NotLeaderError}
 
+        cluster.leader(member.id for member in cluster.followers(leader))
         cluster.network.heal()
         cluster.check_nothing_lost()

@@ -29,7 +29,7 @@ from pyraft.configuration import encode_configuration
 from pyraft.core.rules.membership import Configurations
 from pyraft.log import Log, LogType
 from pyraft.messages import RequestPreVoteRequest, RequestVoteRequest
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually, shorten_timers
 from tests.support.nodes import append_request, pre_vote_request, scripted_cluster, vote_request, voters
 
 
@@ -67,12 +67,11 @@ def test_leader_changes_are_observed():
 
 
 def test_loss_of_silent_leader_is_observed():
-    with scripted_cluster(
-        votes=False, heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3
-    ) as s:
+    with scripted_cluster(votes=False) as s:
         observer = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
 
+        shorten_timers(s.raft)
         assert seen(observer, 2) == [LeaderObservation("s2", "s2"), LeaderObservation(None, None)]
 
 

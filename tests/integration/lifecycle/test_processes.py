@@ -7,13 +7,13 @@ import zlib
 
 import pytest
 
+from tests.support.clusters import STABLE_TIMEOUT
 from tests.support.processes import Processes, Writer
 from tests.support.server_process import large_state_chunks
 
-# The timeouts are short enough for quick failover and long enough for a busy machine.
 SETTINGS = {
-    "heartbeat_timeout": 1.0,
-    "election_timeout": 1.0,
+    "heartbeat_timeout": STABLE_TIMEOUT,
+    "election_timeout": STABLE_TIMEOUT,
     "leader_lease_timeout": 0.8,
     "snapshot_interval": 0.2,
     "snapshot_threshold": 30,
@@ -37,7 +37,7 @@ def test_multiprocess_cluster_lifecycle_under_writes_loses_nothing(tmp_path):
 
         cluster.join("n4")
         writer.goes_on()
-        transfer_leadership(cluster)
+        assert cluster.leader().ask("change", "leadership_transfer") == "ok"
         writer.goes_on()
         for server in cluster.running.values():
             assert server.ask("snapshot") > 0
@@ -63,12 +63,6 @@ def test_multiprocess_cluster_lifecycle_under_writes_loses_nothing(tmp_path):
 
         writer.stop()
         check(cluster, writer.acknowledged)
-
-
-def transfer_leadership(cluster):
-    """Transfer leadership, tolerating an election that a busy machine triggers first."""
-    answer = cluster.leader().ask("change", "leadership_transfer")
-    assert answer in ("ok", "TransferFailedError", "NotLeaderError")
 
 
 def check(cluster, acknowledged):

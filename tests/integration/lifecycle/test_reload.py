@@ -108,10 +108,10 @@ def test_leader_sends_heartbeats_according_to_shorter_timeouts():
         s.raft.apply(b"x").result(WAIT_TIMEOUT)
         leadership = s.raft._node.context.leadership
 
-        s.raft.reload_config(replace(s.raft.reloadable_config(), heartbeat_timeout=1.0, election_timeout=1.0))
+        s.raft.reload_config(replace(s.raft.reloadable_config(), heartbeat_timeout=2.0, election_timeout=2.0))
 
         comes_true(
-            lambda: leadership.config.heartbeat_timeout == 1.0, "the leader's threads use the new config"
+            lambda: leadership.config.heartbeat_timeout == 2.0, "the leader's threads use the new config"
         )
         s.s2.requests.clear()
         assert s.raft.verify_leader().exception(WAIT_TIMEOUT) is None

@@ -11,7 +11,14 @@ import pytest
 
 from pyraft import ConfigError, RaftShutdownError, ReadTimeoutError, ShutdownTimeoutError, WouldDeadlockError
 from pyraft.core import read_index
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, eventually, start_single_server
+from tests.support.clusters import (
+    EXPIRING_TIMEOUT,
+    WAIT_TIMEOUT,
+    Cluster,
+    Recorder,
+    eventually,
+    start_single_server,
+)
 
 
 class Accounts(Recorder):
@@ -128,7 +135,7 @@ def test_function_of_timed_out_read_is_never_called(server):
     called = []
 
     with pytest.raises(ReadTimeoutError, match="has not applied it yet"):
-        raft.read(lambda: called.append(1), timeout=0.05).result(WAIT_TIMEOUT)
+        raft.read(lambda: called.append(1), timeout=EXPIRING_TIMEOUT).result(WAIT_TIMEOUT)
     fsm.gate.set()
     raft.read(lambda: None).result(WAIT_TIMEOUT)
 
@@ -164,6 +171,6 @@ def test_timeout_error_reports_that_read_function_is_still_running(server):
     gate = threading.Event()
     try:
         with pytest.raises(ReadTimeoutError, match="has not returned yet"):
-            raft.read(lambda: gate.wait(WAIT_TIMEOUT), timeout=0.3).result(WAIT_TIMEOUT)
+            raft.read(lambda: gate.wait(WAIT_TIMEOUT), timeout=EXPIRING_TIMEOUT).result(WAIT_TIMEOUT)
     finally:
         gate.set()

@@ -120,7 +120,8 @@ def test_os_error_from_custom_transport_does_not_stop_server(monkeypatch, caplog
 
     with Cluster(settings=config(0.2)) as cluster, monkeypatch.context() as patch:
         patch.setattr(InmemTransport, "pipeline", raise_refused)
-        former = cluster.start().leader()
+        cluster.start(*cluster.members)
+        former = eventually(lambda: next(filter(is_leader, cluster.members.values()), None))
         message = "network error in InmemTransport: ConnectionRefusedError('no route')"
         eventually(lambda: message in caplog.text, "the error is logged")
         patch.setattr(InmemTransport, "call", raise_refused)

@@ -8,12 +8,12 @@ from pyraft import RaftError
 from pyraft.testing import local_cluster
 from pyraft.transport import GrpcTransport, TcpTransport
 from tests.support.certificates import make_tls
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder
 
 
 @pytest.fixture(params=["over_tcp", "over_grpc"])
 def leader(request):
-    with Cluster(["n1"], settings=config(0.15), **{request.param: True}) as cluster:
+    with Cluster(["n1"], **{request.param: True}) as cluster:
         yield cluster.start().leader().raft
 
 
@@ -55,7 +55,7 @@ def test_error_suggests_transport_or_tls_mismatch(leader, there, tmp_path):
 
     with Joining([]) as other:
         other.join("n4")
-        text = reason(leader.add_voter("n4", transport.local_address))
+        text = reason(leader.add_voter("n4", transport.local_address, timeout=STABLE_TIMEOUT))
 
     assert "another transport, or only one side uses TLS" in text
 

@@ -22,7 +22,7 @@ def cluster():
 def empty_server(cluster, id, address):
     """Run a server with an empty disk that waits to be added."""
     store, transport = InmemStore(), InmemTransport(cluster.network, address)
-    settings = replace(config(0.3), local_id=id)
+    settings = replace(config(), local_id=id)
     with Raft(settings, Recorder(), store, store, DiscardSnapshotStore(), transport):
         yield
 

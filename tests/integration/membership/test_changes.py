@@ -13,15 +13,21 @@ from pyraft import (
     RaftState,
     Suffrage,
 )
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually, pyraft_threads
+from tests.support.clusters import (
+    EXPIRING_TIMEOUT,
+    WAIT_TIMEOUT,
+    Cluster,
+    config,
+    eventually,
+    pyraft_threads,
+    shorten_timers,
+)
 
 
 @pytest.fixture
 def cluster():
-    with Cluster(settings=config(1.0)) as made:
-        made.start()
-        made.leader()
-        yield made
+    with Cluster() as made:
+        yield made.start()
 
 
 def members_of(raft):
@@ -49,18 +55,21 @@ def test_unreachable_server_never_becomes_voter(cluster):
     with pytest.raises(
         EnqueueTimeoutError, match=r"add_voter\('n9', 'n9.test:1'\) was rejected.*Nothing was changed"
     ):
-        leader.raft.add_voter("n9", "n9.test:1", timeout=0.3).result(WAIT_TIMEOUT)
+        leader.raft.add_voter("n9", "n9.test:1", timeout=EXPIRING_TIMEOUT).result(WAIT_TIMEOUT)
 
     assert "n9" not in members_of(cluster.leader().raft)
     cluster.write(1)
 
 
 def test_adding_unreachable_voter_fails_even_without_timeout():
-    with Cluster(["n1"], settings=config(0.05)) as made:
+    with Cluster(["n1"]) as made:
         leader = made.start().leader()
+        added = leader.raft.add_voter("n9", "n9.test:1")
+        eventually(lambda: leader.raft._node.context.problems.failure_reason("n9"))
+        shorten_timers(leader.raft)
 
         with pytest.raises(EnqueueTimeoutError, match="no server is listening at this address"):
-            leader.raft.add_voter("n9", "n9.test:1").result(WAIT_TIMEOUT)
+            added.result(WAIT_TIMEOUT)
 
 
 def test_voter_is_added_immediately_with_zero_catch_up_rounds():
@@ -221,7 +230,7 @@ def test_only_one_of_two_changes_with_same_prev_index_succeeds(cluster):
     raft = cluster.leader().raft
     index = raft.get_configuration().index
 
-    first = raft.add_nonvoter("n8", "n8:1", prev_index=index)
+    first = raft.add_nonvoter("n8", cluster.join("n8").address, prev_index=index)
     second = raft.add_nonvoter("n9", "n9:1", prev_index=index)
 
     first.result(WAIT_TIMEOUT)
@@ -232,9 +241,9 @@ def test_only_one_of_two_changes_with_same_prev_index_succeeds(cluster):
 def test_queued_change_times_out_behind_uncommitted_change(cluster):
     leader = cluster.leader()
     cluster.lose_entries()  # so that the first change is never committed
-    leader.raft.add_nonvoter("n8", "n8:1")
+    leader.raft.add_nonvoter("n8", cluster.join("n8").address)
 
-    with pytest.raises((EnqueueTimeoutError, NotLeaderError)):
+    with pytest.raises(EnqueueTimeoutError):
         leader.raft.add_nonvoter("n9", "n9:1", timeout=0.05).result(WAIT_TIMEOUT)
 
 

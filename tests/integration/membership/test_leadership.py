@@ -24,16 +24,15 @@ from tests.support.clusters import (
     GatedRecorder,
     config,
     eventually,
+    shorten_timers,
 )
 from tests.support.nodes import append_request, scripted_cluster
 
 
 @pytest.fixture
 def cluster():
-    with Cluster(settings=config(0.5)) as made:
-        made.start()
-        made.leader()
-        yield made
+    with Cluster() as made:
+        yield made.start()
 
 
 # -- transfer (dissertation §3.10) --
@@ -94,7 +93,7 @@ def test_transfer_to_unreachable_target_fails_and_leader_continues(cluster):
 )
 def test_transfer_to_ineligible_target_is_rejected(cluster, target, error, text):
     leader = cluster.leader()
-    leader.raft.add_nonvoter("n4", "n4:1").result(WAIT_TIMEOUT)
+    leader.raft.add_nonvoter("n4", cluster.join("n4").address).result(WAIT_TIMEOUT)
 
     with pytest.raises(error, match=text):
         leader.raft.leadership_transfer(leader.id if target == "self" else target).result(WAIT_TIMEOUT)
@@ -123,11 +122,14 @@ def test_follower_cannot_transfer_leadership(cluster):
 def test_campaign_with_pre_vote_does_not_disrupt_cluster(cluster):
     leader = cluster.leader()
     follower = cluster.followers(leader)[0]
+    term = leader.raft.term
 
     follower.raft.campaign().result(WAIT_TIMEOUT)
     leader.raft.campaign().result(WAIT_TIMEOUT)
 
-    cluster.write(1)
+    cluster.check_nothing_lost()  # The follower applies this write only after its campaign has ended.
+    assert cluster.leader() is leader
+    assert {member.raft.term for member in cluster.members.values()} == {term}
 
 
 def test_nonvoter_cannot_campaign(cluster):
@@ -157,9 +159,11 @@ def test_verify_leader_succeeds_on_leader_and_fails_on_follower(cluster):
 def test_verify_leader_fails_on_partitioned_leader(cluster):
     leader = cluster.leader()
     cluster.cut_off(leader.id)
+    verified = leader.raft.verify_leader()
+    shorten_timers(leader.raft, 0.3)
 
     with pytest.raises(NotLeaderError):
-        leader.raft.verify_leader().result(WAIT_TIMEOUT)
+        verified.result(WAIT_TIMEOUT)
 
 
 def test_verify_leader_ignores_responses_from_nonvoters(cluster):
@@ -168,9 +172,11 @@ def test_verify_leader_ignores_responses_from_nonvoters(cluster):
         new = cluster.join(id)
         leader.raft.add_nonvoter(id, new.address).result(WAIT_TIMEOUT)
     cluster.cut_off_together(leader.id, "n4", "n5")
+    verified = leader.raft.verify_leader()
+    shorten_timers(leader.raft, 0.3)
 
     with pytest.raises(NotLeaderError):
-        leader.raft.verify_leader().result(WAIT_TIMEOUT)
+        verified.result(WAIT_TIMEOUT)
 
 
 def test_read_on_any_member_sees_all_acknowledged_writes(cluster):
@@ -198,7 +204,9 @@ def test_read_survives_election(cluster):
     cluster.write(2)
     cluster.cut_off(old.id)
 
-    index = follower.raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
+    read = follower.raft.read_index(WAIT_TIMEOUT)
+    cluster.leader(member.id for member in cluster.followers(old))
+    index = read.result(WAIT_TIMEOUT)
 
     assert follower.raft.applied_index >= index
     assert follower.fsm.applied[-1] == cluster.acknowledged[-1]

@@ -9,7 +9,7 @@ import textwrap
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, eventually, shorten_timers
 from tests.support.ports import free_addresses
 
 
@@ -40,7 +40,7 @@ def test_two_of_three_new_servers_report_third_as_unreachable(tmp_path):
                 "started with an empty disk",
             )
 
-        cluster.start()
+        cluster.start().leader()
         cluster.members["n1"].raft.wait_for_leader(WAIT_TIMEOUT)
         eventually(lambda: cluster.leader().raft.status().problems == (), "the problem is cleared")
 
@@ -71,7 +71,7 @@ def test_server_unknown_to_cluster_suggests_add_voter(tmp_path):
 
 
 def test_server_removed_while_down_reports_that_it_is_not_a_member():
-    with Cluster(["n1", "n2", "n3", "n4"], settings=config(0.2)) as cluster:
+    with Cluster(["n1", "n2", "n3", "n4"]) as cluster:
         leader = cluster.start().leader()
         gone = cluster.followers(of=leader)[0]
         cluster.write(1)
@@ -79,13 +79,14 @@ def test_server_removed_while_down_reports_that_it_is_not_a_member():
         cluster.change(lambda raft: raft.remove_server(gone.id))
 
         cluster.start(gone.id)
+        shorten_timers(gone.raft)
 
         eventually_reports(gone, f"call add_voter({gone.id!r}", f"does not include {gone.id}")
 
 
 @pytest.mark.parametrize("role", ["voter", "non-voter"])
 def test_survivor_of_quorum_loss_names_unreachable_members(role):
-    with Cluster(settings=config(0.2)) as cluster:
+    with Cluster() as cluster:
         leader = cluster.start().leader()
         left = cluster.followers(of=leader)[0]
         others = [member for member in cluster.members.values() if member is not left]
@@ -95,6 +96,7 @@ def test_survivor_of_quorum_loss_names_unreachable_members(role):
                 lambda: not left.raft.get_configuration().configuration.is_voter(left.id), "it is demoted"
             )
         cluster.stop(*(member.id for member in others))
+        shorten_timers(left.raft)
 
         for other in others:
             eventually_reports(left, f"{other.id} ({other.address}) has been unreachable")

@@ -48,7 +48,7 @@ def recover_without_fsm(member, configuration):
 
 def recover(member, configuration, fsm=None):
     """Run ``recover_cluster`` on the stopped server ``member``."""
-    settings = dataclasses.replace(config(0.3), local_id=member.id)
+    settings = dataclasses.replace(config(), local_id=member.id)
     transport = InmemTransport(InmemNetwork(), member.address)
     recover_cluster(
         settings, fsm or Recorder(), member.store, member.store, member.snapshots, transport, configuration
@@ -57,7 +57,7 @@ def recover(member, configuration, fsm=None):
 
 def stopped_cluster(ids=("n1", "n2", "n3"), writes=0, snapshot_after=None, **settings):
     """Return a cluster that has committed some writes and then stopped all its servers."""
-    cluster = Cluster(ids, settings=config(0.3, **settings), make_snapshots=InmemSnapshotStore).start()
+    cluster = Cluster(ids, settings=config(**settings), make_snapshots=InmemSnapshotStore).start()
     cluster.leader()
     if snapshot_after is not None:
         cluster.write(snapshot_after)
@@ -119,12 +119,12 @@ def test_single_recovered_server_can_add_members(recover, snapshot_after):
 
 @pytest.mark.parametrize("recover", [recover, recover_without_fsm])
 def test_recovery_treats_uncommitted_entries_as_committed(recover):
-    with Cluster(settings=config(0.3), make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
         cluster.lose_entries()
         leader.raft.apply(b"in one log only")
-        eventually(lambda: leader.store.last_index() == leader.raft.last_index, "the entry is stored")
+        eventually(lambda: leader.store.last_index() > leader.raft.commit_index, "the entry is stored")
         cluster.stop(*cluster.members)
         cluster.network.heal()
 
@@ -140,7 +140,7 @@ def parts(tmp_path=None, store=None):
     store = InmemStore() if store is None else store
     snapshots = InmemSnapshotStore() if tmp_path is None else FileSnapshotStore(tmp_path)
     transport = InmemTransport(InmemNetwork(), "n1.test:1")
-    settings = dataclasses.replace(config(0.3), local_id="n1")
+    settings = dataclasses.replace(config(), local_id="n1")
     return [
         settings,
         Recorder(),
@@ -211,7 +211,7 @@ def test_directory_of_running_server_cannot_be_opened(tmp_path):
 
 def test_on_disk_directory_can_be_recovered(tmp_path):
     """Follows the documented procedure on a directory created by ``Raft.open``."""
-    with Cluster(root=tmp_path, settings=config(0.3)) as cluster:
+    with Cluster(root=tmp_path) as cluster:
         cluster.start().write(5)
         for member in cluster.members.values():
             eventually(lambda m=member: len(m.fsm.applied) == 5, "applied")
@@ -815,7 +815,7 @@ def recovered(cluster, id, last):
 
 def test_survivor_recovered_with_different_log_stops_and_is_not_counted():
     """This is an incorrect way to recover a cluster, but no acknowledged write may be lost."""
-    with Cluster(settings=config(2.0, trailing_logs=0)) as cluster:
+    with Cluster(settings=config(trailing_logs=0)) as cluster:
         for id, last in (("n1", 10), ("n2", 10), ("n3", 14)):
             recovered(cluster, id, last)
         cluster.start("n2", "n1")  # n1 has the later term and campaigns first

@@ -23,7 +23,7 @@ def alone():
 
 
 def test_idle_members_write_identical_backups_that_leader_can_restore(tmp_path):
-    with Cluster(settings=config(1.0), make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(make_snapshots=InmemSnapshotStore) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
         nonvoter = cluster.join("n9")

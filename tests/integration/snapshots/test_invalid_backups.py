@@ -111,7 +111,7 @@ def test_backup_that_fsm_cannot_read_changes_nothing(tmp_path, state):
 def test_repeated_invalid_restores_do_not_cost_quorum(tmp_path, make, jobs):
     stores = iter(range(9))
     make = make or (lambda: FileSnapshotStore(tmp_path / str(next(stores))))
-    with Cluster(settings=config(1.0), fsm=jobs, make_snapshots=make) as cluster:
+    with Cluster(fsm=jobs, make_snapshots=make) as cluster:
         leader = cluster.start().leader()
         put(leader.raft, old=1)
         for _ in range(3):

@@ -26,7 +26,15 @@ from pyraft import (
 from pyraft.messages import InstallSnapshotRequest
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore, SnapshotSink
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.clusters import (
+    EXPIRING_TIMEOUT,
+    SINGLE_SERVER_TIMEOUT,
+    WAIT_TIMEOUT,
+    Cluster,
+    Recorder,
+    config,
+    eventually,
+)
 
 
 @pytest.fixture
@@ -221,7 +229,7 @@ def stuck():
 def test_blocked_reader_delays_commands_only_until_restore_timeout(cluster, stuck):
     leader = cluster.leader()
 
-    restored = leader.raft.restore(external_snapshot()[0], stuck, timeout=0.1)
+    restored = leader.raft.restore(external_snapshot()[0], stuck, timeout=EXPIRING_TIMEOUT)
     stuck.reading.wait(WAIT_TIMEOUT)
 
     with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
@@ -460,7 +468,7 @@ def test_restored_snapshot_is_flushed_on_snapshot_thread(alone):
 def test_abandoned_blocked_reader_does_not_hang_later_calls(alone, stuck):
     alone.write(1)
     raft = alone.leader().raft
-    early = raft.restore(external_snapshot()[0], stuck, timeout=0.05)
+    early = raft.restore(external_snapshot()[0], stuck, timeout=EXPIRING_TIMEOUT)
     assert stuck.reading.wait(WAIT_TIMEOUT)
     queued = [raft.restore(*external_snapshot()), raft.snapshot()]
     assert isinstance(early.exception(WAIT_TIMEOUT), EnqueueTimeoutError)

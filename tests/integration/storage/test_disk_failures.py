@@ -188,7 +188,7 @@ class DiskCluster(Cluster):
 
     def __init__(self, root):
         super().__init__(
-            settings=config(0.6),
+            settings=config(),
             make_store=lambda id: LMDBStore(root / id, map_size=256 * 1024, server_id=id, sync=False),
         )
 
@@ -328,7 +328,7 @@ for id in ("n1", "n2", "n3"):
     (root / id).mkdir()
     mount(id, ["-o", "size=64m"])
 
-with Cluster(root=root, settings=config(1.0)) as cluster:
+with Cluster(root=root) as cluster:
     leader = cluster.start().leader()
     cluster.write(5)
     victim = leader if role == "leader" else cluster.followers(of=leader)[0]

@@ -135,8 +135,8 @@ def test_a_link_that_becomes_slow_costs_one_connection_and_no_request(link, alwa
         poll = pool.submit(link.call, POLL)
         eventually(lambda: link.held)
         link.call(COMMAND)
-        monkeypatch.setattr(_health, "PROBE_SECONDS", 0.1)
-        link.proxy.delay, before = 0.25, link.proxy.accepted
+        monkeypatch.setattr(_health, "PROBE_SECONDS", 0.45)
+        link.proxy.delay, before = 0.5, link.proxy.accepted
 
         assert [link.call(COMMAND) for _ in range(3)] == [DONE] * 3
 

@@ -20,7 +20,7 @@ from pyraft.transport import GrpcTransport, Tls, _dual
 from pyraft.transport._dual import DualTransport
 from pyraft.transport._grpc.codec import METHODS
 from tests.support.authorities import Authority
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.project import environment
 from tests.support.rpcs import peer_of
@@ -158,7 +158,7 @@ def test_a_caller_without_a_member_certificate_is_rejected(serving, ca, tmp_path
 def test_a_paused_peer_is_reported_and_not_mistaken_for_an_old_one(serving):
     sender = serving(DualTransport)
     with socket.create_server(("127.0.0.1", 0)) as paused, pytest.raises(TransportError, match="is paused"):
-        sender.call(Server("b", f"127.0.0.1:{paused.getsockname()[1]}"), HEARTBEAT, 0.2)
+        sender.call(Server("b", f"127.0.0.1:{paused.getsockname()[1]}"), HEARTBEAT, EXPIRING_TIMEOUT)
     assert not sender._grpc._peers
 
 

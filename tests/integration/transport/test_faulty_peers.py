@@ -64,7 +64,7 @@ def test_quorum_keeps_working_and_logs_the_faulty_peer(kind, caplog):
     caplog.set_level(logging.INFO, "pyraft")
     with assert_no_thread_leak():
         bad = BAD_PEERS[kind]()
-        with Cluster(["n1", "n2"], settings=config(0.5), over_grpc=True) as cluster:
+        with Cluster(["n1", "n2"], over_grpc=True) as cluster:
             address = bad if isinstance(bad, str) else bad.address
             cluster.members["n3"] = Member("n3", address)
             cluster.start("n1", "n2")
@@ -105,7 +105,7 @@ def test_bootstrapping_server_logs_which_peers_it_is_waiting_for(tmp_path, caplo
     caplog.set_level(logging.INFO, "pyraft")
     with (
         assert_no_thread_leak(),
-        Cluster(["n1", "n2"], root=tmp_path, settings=config(0.5), over_grpc=True) as cluster,
+        Cluster(["n1", "n2"], root=tmp_path, over_grpc=True) as cluster,
     ):
         cluster.members["n3"] = Member("n3", "no-such-host.invalid:7000")
         cluster.start("n1", "n2")
@@ -130,7 +130,7 @@ GARBAGE_REQUESTS = {
 
 
 def test_garbage_on_the_member_port_does_not_disrupt_the_cluster():
-    with assert_no_thread_leak(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
+    with assert_no_thread_leak(), Cluster(over_grpc=True) as cluster:
         leader = cluster.start().leader()
         cluster.write()
         term = leader.raft.term
@@ -148,7 +148,7 @@ def test_garbage_on_the_member_port_does_not_disrupt_the_cluster():
             one.close()
         cluster.check_nothing_lost()
         assert all(member.raft.failure is None for member in cluster.members.values())
-        assert leader.raft.term >= term
+        assert leader.raft.term == term
 
 
 METHODS = [
@@ -167,7 +167,7 @@ METHODS = [
     ids=["empty", "ones", "random", "a length beyond the end", "an invalid entry"],
 )
 def test_garbage_grpc_payload_does_not_hang_or_disrupt_the_cluster(payload):
-    with assert_no_thread_leak(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
+    with assert_no_thread_leak(), Cluster(over_grpc=True) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
         term = leader.raft.term
@@ -186,7 +186,7 @@ def test_garbage_grpc_payload_does_not_hang_or_disrupt_the_cluster(payload):
         cluster.check_nothing_lost()
         assert all(member.raft.failure is None for member in cluster.members.values())
         assert leader.raft.state is not None
-        assert max(member.raft.term for member in cluster.members.values()) <= term + 2
+        assert max(member.raft.term for member in cluster.members.values()) == term
 
 
 def test_newly_opened_server_can_be_shut_down_immediately(tmp_path):

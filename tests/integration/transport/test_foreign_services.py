@@ -13,7 +13,7 @@ import pytest
 from pyraft import ReadTimeoutError, Server
 from pyraft.messages import AppendEntriesRequest, RpcHeader
 from pyraft.transport import GrpcTransport, TcpTransport
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, config, eventually
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, Cluster, Member, config, eventually
 
 
 @contextmanager
@@ -87,7 +87,7 @@ def test_read_waits_for_a_new_leader_if_a_foreign_service_has_the_old_port(trans
             heartbeat = AppendEntriesRequest(RpcHeader("n2", address), raft.term + 1)
             leader.call(Server("n1", cluster.members["n1"].address), heartbeat, WAIT_TIMEOUT)
 
-        read = raft.read_index(timeout=0.5)
+        read = raft.read_index(timeout=EXPIRING_TIMEOUT)
 
         with pytest.raises(ReadTimeoutError):
             read.result(WAIT_TIMEOUT)

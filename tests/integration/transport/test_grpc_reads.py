@@ -11,7 +11,7 @@ from pyraft.messages import AppendEntriesRequest, RpcHeader
 from pyraft.transport import GrpcTransport
 from pyraft.transport import grpc_transport as module
 from pyraft.transport._grpc.channels import Lane
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak, eventually
 from tests.support.rpcs import HEADER, Answering, QueueingHandler, answer_to, append, peer_of
 
 
@@ -110,7 +110,7 @@ def test_a_cluster_confirms_reads_directly_even_with_a_member_down(monkeypatch):
     def reads_directly():
         return cluster.leader().raft.read_index(WAIT_TIMEOUT).exception() is None and finished
 
-    with assert_no_thread_leak(), Cluster(settings=config(1.0), over_grpc=True).start() as cluster:
+    with assert_no_thread_leak(), Cluster(over_grpc=True).start() as cluster:
         eventually(reads_directly)
         leader = cluster.leader()
         cluster.stop(next(id for id in cluster.members if id != leader.id))

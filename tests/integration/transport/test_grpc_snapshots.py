@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -21,6 +20,7 @@ from pyraft.transport import GrpcTransport, _snapshot_stream
 from pyraft.transport import grpc_transport as module
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import server as grpc_server
+from tests.support.clusters import eventually
 from tests.support.project import PROJECT
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
@@ -237,10 +237,7 @@ def test_stream_without_a_first_message_is_evicted_at_the_limit(make, handler, m
     with grpc.insecure_channel(server.local_address) as channel:
         silent = channel.stream_unary("/RaftTransport/InstallSnapshot")
         call = silent.future(iter(lambda: never.wait(20) and b"", b""))
-        deadline = time.monotonic() + 10
-        while not len(server._snapshots):
-            assert time.monotonic() < deadline
-            time.sleep(0.002)
+        eventually(lambda: len(server._snapshots))
         assert send(make(), server.local_address, 5, Zeros()) == RESPONSE
         assert isinstance(call.exception(timeout=10), grpc.RpcError)
         never.set()

@@ -55,7 +55,7 @@ def test_bad_request_fails_alone():
 
 @pytest.mark.slow
 def test_reads_requests_verification_and_membership_changes(tmp_path):
-    settings = config(1.0, lease_reads=True)
+    settings = config(lease_reads=True)
     with assert_no_thread_leak(), HttpCluster(root=tmp_path, settings=settings, fsm=Digesting) as cluster:
         cluster.start().write(3)
         leader = cluster.leader()
@@ -75,7 +75,7 @@ def test_reads_requests_verification_and_membership_changes(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("fsm", [Recorder, DiskRecorder])
 def test_wiped_member_receives_a_snapshot(tmp_path, fsm):
-    settings = config(0.5, trailing_logs=1)
+    settings = config(trailing_logs=1)
     with assert_no_thread_leak(), HttpCluster(root=tmp_path, settings=settings, fsm=fsm) as cluster:
         cluster.start().write(10, size=100_000)
         cluster.check_nothing_lost()

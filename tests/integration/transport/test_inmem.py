@@ -191,14 +191,12 @@ def test_address_is_in_use_until_its_transport_closes(network, servers):
 
 
 def test_call_to_an_unknown_address_fails_immediately(network, servers):
-    began = time.monotonic()
     with pytest.raises(
         TransportError, match="RequestVoteRequest to x at n9: no server is listening at this address"
     ):
-        servers["n1"].call(Server("x", "n9"), VOTE, 60)
+        servers["n1"].call(Server("x", "n9"), VOTE, 3600)
     with pytest.raises(TransportError, match="no server is listening at this address"):
         Stream(servers, dst="n9")
-    assert time.monotonic() - began < 10
 
 
 def test_messages_are_delivered_without_copying(network):

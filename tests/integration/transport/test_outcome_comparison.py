@@ -18,7 +18,7 @@ class Flaky(Recorder):
 @pytest.mark.parametrize("transport", ["inmem", "grpc", "tcp"])
 def test_exception_on_one_follower_is_reported_by_every_member(transport):
     options = {"over_grpc": transport == "grpc", "over_tcp": transport == "tcp"}
-    with Cluster(settings=config(0.5), fsm=Flaky, **options) as cluster:
+    with Cluster(fsm=Flaky, **options) as cluster:
         odd = cluster.followers(cluster.start().leader())[0]
         odd.fsm.is_locked = True
         cluster.write()
@@ -32,7 +32,7 @@ def test_exception_on_one_follower_is_reported_by_every_member(transport):
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_diverged_member_stops_and_serves_again_with_an_empty_disk(tmp_path, role):
-    with Cluster(root=tmp_path, settings=config(0.5, stop_on_divergence=True), fsm=Flaky) as cluster:
+    with Cluster(root=tmp_path, settings=config(stop_on_divergence=True), fsm=Flaky) as cluster:
         leader = cluster.start().leader()
         odd = leader if role == "leader" else cluster.followers(leader)[0]
         others = cluster.followers(odd)

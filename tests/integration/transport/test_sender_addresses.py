@@ -46,7 +46,7 @@ def test_a_member_of_an_old_go_version_is_elected_and_followed(tmp_path):
 def test_leader_reports_a_member_that_advertises_a_different_address(tmp_path):
     def start(id, transport, **options):
         return Raft.open(
-            tmp_path / id, id=id, fsm=Recorder(), transport=transport, config=config(0.3), **options
+            tmp_path / id, id=id, fsm=Recorder(), transport=transport, config=config(), **options
         )
 
     first, second = TcpTransport("127.0.0.1:0"), TcpTransport("127.0.0.1:0", advertise="localhost:0")
@@ -103,7 +103,7 @@ def test_address_mismatch_is_not_reported_for_a_go_member(tmp_path, is_go):
             id="n1",
             fsm=Recorder(),
             transport=ours,
-            config=config(0.3),
+            config=config(),
             bootstrap={"n1": ours.local_address},
         ) as raft:
             raft.wait_for_leader(WAIT_TIMEOUT)

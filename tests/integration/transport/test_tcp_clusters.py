@@ -5,7 +5,7 @@ from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak,
 
 
 def test_tcp_cluster_commits_writes_and_survives_leader_failure(tmp_path):
-    settings = config(0.5, max_append_entries=64)
+    settings = config(max_append_entries=64)
     with assert_no_thread_leak(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
         cluster.start()
         first = cluster.leader()
@@ -19,7 +19,7 @@ def test_tcp_cluster_commits_writes_and_survives_leader_failure(tmp_path):
 
 
 def test_lagging_follower_receives_a_snapshot_over_tcp(tmp_path):
-    settings = config(1.0, snapshot_threshold=20, snapshot_interval=0.02, trailing_logs=5)
+    settings = config(snapshot_threshold=20, snapshot_interval=0.02, trailing_logs=5)
     with assert_no_thread_leak(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
         cluster.start().write(3)
         away = cluster.followers(cluster.leader())[0]
@@ -39,7 +39,7 @@ def test_lagging_follower_receives_a_snapshot_over_tcp(tmp_path):
 
 
 def test_follower_read_over_tcp_sees_acknowledged_writes(tmp_path):
-    with assert_no_thread_leak(), Cluster(root=tmp_path, settings=config(0.5), over_tcp=True) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path, over_tcp=True) as cluster:
         cluster.start()
         cluster.write(3)
         for member in cluster.followers(cluster.leader()):

@@ -41,7 +41,7 @@ from pyraft.transport._tcp import requests as tcp_requests
 from pyraft.transport._tcp import server as tcp_server
 from pyraft.transport._tcp import values as tcp_values
 from tests.support.certificates import make_tls
-from tests.support.clusters import eventually
+from tests.support.clusters import EXPIRING_TIMEOUT, eventually
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.rpcs import (
     GRANTED,
@@ -141,7 +141,7 @@ def test_attempts_share_one_pending_dns_lookup(make, blocked_dns):
     for _ in range(5):
         with pytest.raises(TransportError, match="no response within"):
             transport.call(peer, VOTE, 0.001)
-    assert blocked_dns.asked == ["slow.test"]
+    assert eventually(lambda: blocked_dns.asked) == ["slow.test"]
 
     blocked_dns.set()
 
@@ -514,9 +514,11 @@ def silent():
 
 def test_pipeline_to_an_unresponsive_peer_times_out(make, silent):
     events = SimpleQueue()
-    pipeline = make(timeout=0.2).pipeline(silent, events.put, events.put)
+    pipeline = make(timeout=EXPIRING_TIMEOUT).pipeline(silent, events.put, events.put)
     pipeline.send(append(1))
-    assert re.search("no response within 0.2 s|connection timed out", str(events.get(timeout=30)))
+    assert re.search(
+        f"no response within {EXPIRING_TIMEOUT:g} s|connection timed out", str(events.get(timeout=30))
+    )
     with pytest.raises(TransportError):
         pipeline.send(append(2))
 
@@ -533,7 +535,7 @@ def test_pipeline_on_a_narrow_link_outlasts_the_timeout_while_heartbeats_succeed
 
 def test_pipeline_and_call_fail_when_the_peer_stops_reading(make, silent):
     events = SimpleQueue()
-    client = make(timeout=0.3)
+    client = make(timeout=EXPIRING_TIMEOUT)
     pipeline = client.pipeline(silent, events.put, events.put)
     with suppress(TransportError):
         for number in range(20):
@@ -664,10 +666,14 @@ def test_snapshot_receiver_may_stall_longer_than_the_call_timeout(make):
 
     class Stalling(Answering):
         def receive_snapshot(self, request, source):
-            time.sleep(1.0)
+            time.sleep(2.5 * EXPIRING_TIMEOUT)
             return super().receive_snapshot(request, source)
 
-    client, server, size = make(timeout=0.2), make(Stalling()), 24 << 20  # more than the socket buffers hold
+    client, server, size = (
+        make(timeout=EXPIRING_TIMEOUT),
+        make(Stalling()),
+        24 << 20,
+    )  # more than the socket buffers hold
     answer = client.install_snapshot(
         peer_of(server), snapshot(size), io.BytesIO(bytes(size)), 5, lambda: False
     )

@@ -10,6 +10,7 @@ from pyraft.testing import check_transport
 from pyraft.testing.conformance import transport_delivery as delivery
 from pyraft.transport import BytesTransport, InmemNetwork, InmemTransport
 from tests.sim.conformance.check_modules import set_in_all
+from tests.support.clusters import EXPIRING_TIMEOUT
 
 
 class DeniesQuestions(InmemTransport):
@@ -41,6 +42,7 @@ def assert_violates(monkeypatch, contract, kind, make_network, text):
         network = make_network()
         return kind(network, "a:1"), kind(network, "b:1")
 
+    monkeypatch.setattr(delivery, "_TIMEOUT", EXPIRING_TIMEOUT)
     set_in_all(monkeypatch, "CONTRACTS", (contract,))
     with pytest.raises(AssertionError, match=f"{text} reached the peer's handler"):
         check_transport(pair)

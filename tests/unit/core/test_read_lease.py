@@ -417,7 +417,7 @@ def test_lease_reads_complete_immediately_on_callers_thread():
 
 def test_status_reports_peer_that_grants_no_lease():
     with scripted_cluster(lease_reads=True, heartbeat_timeout=0.05, leader_lease_timeout=0.05) as s:
-        s.become_leader()
+        s.raft.wait_for_leader(WAIT_TIMEOUT)
 
         eventually(lambda: "s2 does not grant read leases" in str(s.raft.status().problems))
         s.s2.promises = 50

@@ -1,13 +1,13 @@
 """Tests for the executor used by the gRPC server."""
 
 import threading
-import time
 from queue import SimpleQueue
 
 import pytest
 
 from pyraft.runtime.executor import DaemonExecutor, RetryingExecutor
 from pyraft.runtime.threads import ThreadRuntime
+from tests.support.clusters import eventually
 
 
 class Limited(ThreadRuntime):
@@ -88,20 +88,14 @@ def test_sequential_jobs_reuse_one_thread(make):
     for _ in range(20):
         names.add(workers.submit(lambda: threading.current_thread().name).result(10))
         # The result is set just before the thread becomes idle.
-        deadline = time.monotonic() + 10
-        while not workers._idle:
-            assert time.monotonic() < deadline
-            time.sleep(0.001)
+        eventually(lambda: workers._idle)
     assert len(names) == 1
 
 
 def test_idle_threads_exit(make):
     workers = make(idle_seconds=0.01)
     workers.submit(int).result(10)
-    deadline = time.monotonic() + 10
-    while running():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
+    eventually(lambda: not running())
     assert workers.submit(int).result(10) == 0
 
 

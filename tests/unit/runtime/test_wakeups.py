@@ -437,7 +437,7 @@ def test_timeout_or_poll_during_progress_does_not_repair_lanes(monkeypatch):
 
 @pytest.fixture
 def repair_forbidden(monkeypatch):
-    monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 0.5)
+    monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", WAIT_TIMEOUT / 4)
     monkeypatch.setattr(WakeupChain, "reset_lanes", lambda lanes: pytest.fail("the wakeup was lost"))
 
 
