@@ -78,7 +78,7 @@ def test_row_3_bootstrapping_one_of_three_running_servers_forms_a_cluster():
 
         one.bootstrap_cluster(first).result(WAIT_TIMEOUT)
 
-        cluster.leader()
+        one.campaign()
         cluster.write(3)
         cluster.check_nothing_lost()
         assert isinstance(one.bootstrap_cluster(first).exception(WAIT_TIMEOUT), CantBootstrapError)
@@ -440,7 +440,7 @@ def test_row_73_cluster_stabilizes_after_adding_nonvoter_with_higher_term(trio):
     new = trio._add_member("n4", joins=True)
     new.store = InmemStore()
     new.store.set(HARD_STATE_KEY, encode_hard_state(HardState(trio.leader().raft.term + 20)))
-    trio._start(new, is_eager=False)
+    trio.start("n4")
     later = new.raft.term
 
     trio.change(lambda raft: raft.add_nonvoter("n4", new.address))

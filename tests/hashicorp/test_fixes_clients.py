@@ -308,7 +308,7 @@ def test_fix_I6_transfer_to_nonvoter_is_rejected_without_disruption():
     """In hashicorp/raft, the non-voter increments the term, the leader steps down, and the call succeeds."""
     with scripted_cluster() as s:
         s.become_leader()
-        s.raft.add_nonvoter("n4", "n4:1").result(WAIT_TIMEOUT)
+        s.raft.add_nonvoter("n4", s.join("n4")).result(WAIT_TIMEOUT)
         term = s.raft.term
 
         with pytest.raises(NotVoterError, match="not a voter"):
@@ -431,7 +431,7 @@ def test_top_finding_10_configuration_reports_its_log_index():
         s.become_leader()
         assert s.raft.get_configuration().index == 1
 
-        future = s.raft.add_nonvoter("n8", "n8:1", prev_index=1)
+        future = s.raft.add_nonvoter("n8", s.join("n8"), prev_index=1)
         future.result(WAIT_TIMEOUT)
 
         assert s.raft.get_configuration().index == future.index

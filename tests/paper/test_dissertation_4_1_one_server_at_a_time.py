@@ -105,7 +105,7 @@ def test_membership_change_resolves_once_committed():
         s.raft.barrier().result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
 
-        future = s.raft.add_nonvoter("s4", "s4")
+        future = s.raft.add_nonvoter("s4", s.join("s4"))
         eventually(lambda: s.s2.held and s.s3.held, "the entry is in flight")
         assert not future.done()
         s.s3.let_go()

@@ -312,6 +312,11 @@ class ScriptedCluster:
         except KeyError:
             raise AttributeError(name) from None
 
+    def join(self, id: str) -> str:
+        """Start another peer and return its address. Adding an absent server takes an election timeout."""
+        self.peers[id] = ScriptedPeer(self.network, id)
+        return id
+
     def become_leader(self) -> None:
         """Make s1 the leader through a transfer from the first peer, without waiting for an election timeout.
 

@@ -551,7 +551,7 @@ def test_crash_of_all_servers_during_discovery_is_repaired_on_restart(tmp_path, 
 
         with monkeypatch.context() as patched:
             patched.setattr(discovery, "write_bootstrap_entry", crash)
-            cluster.start()
+            cluster.start(*cluster.members)
             # Servers that crashed early do not respond, so the others keep retrying.
             eventually(
                 lambda: any(not member.runs for member in cluster.members.values()), "a server crashed"

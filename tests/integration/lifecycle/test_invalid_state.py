@@ -687,6 +687,5 @@ def test_commands_waiting_for_capacity_fail_when_leader_steps_down():
         assert {type(future.exception(timeout=WAIT_TIMEOUT)) for future in in_log} == {LeadershipLostError}
         assert {type(future.exception(timeout=WAIT_TIMEOUT)) for future in queued} == {NotLeaderError}
 
-        cluster.leader(member.id for member in cluster.followers(leader))
         cluster.network.heal()
         cluster.check_nothing_lost()

@@ -100,10 +100,10 @@ def test_leader_reports_start_and_end_of_replication_to_peers():
         s.become_leader()
         assert seen(observer, 2) == [PeerObservation(Server("s2", "s2")), PeerObservation(Server("s3", "s3"))]
 
-        s.raft.add_nonvoter("n4", "n4:1").result(WAIT_TIMEOUT)
+        s.raft.add_nonvoter("n4", s.join("n4")).result(WAIT_TIMEOUT)
         s.raft.remove_server("n4").result(WAIT_TIMEOUT)
 
-        new = Server("n4", "n4:1", Suffrage.NONVOTER)
+        new = Server("n4", "n4", Suffrage.NONVOTER)
         assert seen(observer, 2) == [PeerObservation(new), PeerObservation(new, removed=True)]
 
 

@@ -34,7 +34,7 @@ def test_error_names_new_server_that_was_started_with_another_id(leader, call):
     with Joining([]) as other:
         new = other.join("node4").raft
 
-        text = reason(getattr(leader, call)("n4", new.status().address))
+        text = reason(getattr(leader, call)("n4", new.status().address, timeout=STABLE_TIMEOUT))
 
     assert "but node4 responded" in text
     assert "expected n4 at " in text

@@ -127,7 +127,7 @@ def test_new_voter_catches_up_from_snapshot():
         leader = cluster.leader()
         eventually(lambda: leader.store.first_index() > 20, "the log is compacted")
         cluster.stop(*cluster.members)
-        cluster.start()
+        cluster.start().settle()
         new = cluster.join("n4")
 
         cluster.leader().raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
@@ -286,7 +286,7 @@ def test_follower_stops_if_fsm_cannot_restore_received_snapshot():
         leader = cluster.leader()
         eventually(lambda: leader.store.first_index() > 20, "the log is compacted")
         cluster.stop(*cluster.members)
-        cluster.start()
+        cluster.start().settle()
         cluster._make_fsm = UnrestorableFSM
         new = cluster.join("n4")
 
@@ -592,7 +592,7 @@ def test_failed_compaction_stops_server_and_resolves_snapshot_future():
 def test_configuration_survives_in_snapshot_after_compaction():
     with cluster_with(trailing_logs=0) as cluster:
         cluster.start()
-        cluster.leader().raft.add_nonvoter("n9", "n9:1").result(WAIT_TIMEOUT)
+        cluster.leader().raft.add_nonvoter("n9", cluster.join("n9").address).result(WAIT_TIMEOUT)
         cluster.write(3)
         for member in cluster.members.values():
             eventually(lambda m=member: len(m.fsm.applied) == 3, "applied")
