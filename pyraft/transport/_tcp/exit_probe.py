@@ -11,7 +11,9 @@ from ...runtime.threads import Runtime
 from .connection import TcpConnection, resolve
 
 _TIMEOUT = 1.0  # seconds
-_ATTEMPTS = 3  # A proxy in front of a dead server accepts and closes connections forever.
+_DELAYS = (0.0, 0.0, 0.01, 0.05, 0.2, 0.5)
+"""The seconds before each attempt. A stopping gRPC server accepts and closes connections for a moment, and a
+proxy in front of a dead server does so forever."""
 
 
 class ExitProbe:
@@ -23,11 +25,14 @@ class ExitProbe:
         self._runtime = runtime
         self._resolver = resolver
         self._address = address
-        self._connections = [TcpConnection(runtime, submit, _TIMEOUT) for _ in range(_ATTEMPTS)]
+        self._connections = [TcpConnection(runtime, submit, _TIMEOUT) for _ in _DELAYS]
+        self._closed = runtime.signal()
 
     def is_refused(self) -> bool:
         """Return whether the address refuses connections, now or as soon as it has closed one. Blocks."""
-        for connection in self._connections:
+        for delay, connection in zip(_DELAYS, self._connections, strict=True):
+            if self._closed.wait(delay):
+                break
             deadline = self._runtime.now() + _TIMEOUT
             try:
                 connection.connect(*resolve(self._resolver, self._address, deadline), deadline)
@@ -43,5 +48,6 @@ class ExitProbe:
         return False
 
     def close(self) -> None:
+        self._closed.set()
         for connection in self._connections:
             connection.abort()

@@ -130,3 +130,18 @@ def test_handshake_does_not_use_up_the_timeout_of_a_call(make):
         thread.start()
         assert make().call(Server("b", f"127.0.0.1:{listener.getsockname()[1]}"), VOTE, 2.0) == GRANTED
         thread.join()
+
+
+def test_probe_outlasts_a_stopping_server_that_still_accepts_connections(monkeypatch):
+    monkeypatch.setattr(exit_probe, "_TIMEOUT", WAIT_TIMEOUT)
+    runtime, listener = ThreadRuntime(), socket.create_server(("127.0.0.1", 0))
+    probe = exit_probe.ExitProbe(runtime, Resolver(runtime), print, f"127.0.0.1:{listener.getsockname()[1]}")
+
+    def stop_slowly():
+        with listener:
+            for _ in range(4):
+                listener.accept()[0].close()
+
+    threading.Thread(target=stop_slowly, daemon=True).start()
+
+    assert probe.is_refused()
