@@ -37,6 +37,7 @@ from tests.support.clusters import (
     config,
     eventually,
     members_of,
+    shorten_timers,
     start_single_server,
 )
 from tests.support.logs import entries
@@ -77,7 +78,7 @@ def test_row_3_bootstrapping_one_of_three_running_servers_forms_a_cluster():
 
         one.bootstrap_cluster(first).result(WAIT_TIMEOUT)
 
-        cluster.leader()
+        one.campaign()
         cluster.write(3)
         cluster.check_nothing_lost()
         assert isinstance(one.bootstrap_cluster(first).exception(WAIT_TIMEOUT), CantBootstrapError)
@@ -235,11 +236,12 @@ def test_row_32_snapshot_without_new_entries_returns_the_latest_snapshot():
 
 
 def test_row_37_leader_steps_down_after_losing_its_only_follower():
-    with Cluster(["n1", "n2"], settings=config(0.3)) as cluster:
+    with Cluster(["n1", "n2"]) as cluster:
         leader = cluster.start().leader()
         other = cluster.followers(leader)[0]
         changes = leader.raft.leadership_changes()
         cluster.cut_off(other.id)
+        shorten_timers(leader.raft)
 
         assert changes.get(WAIT_TIMEOUT) is False
         eventually(
@@ -438,7 +440,7 @@ def test_row_73_cluster_stabilizes_after_adding_nonvoter_with_higher_term(trio):
     new = trio._add_member("n4", joins=True)
     new.store = InmemStore()
     new.store.set(HARD_STATE_KEY, encode_hard_state(HardState(trio.leader().raft.term + 20)))
-    trio._start(new, is_eager=False)
+    trio.start("n4")
     later = new.raft.term
 
     trio.change(lambda raft: raft.add_nonvoter("n4", new.address))
