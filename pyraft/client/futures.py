@@ -155,6 +155,7 @@ class SerialWorker:
     def _run(self) -> None:
         while (call := self._inbox.take()) is not None:
             run_safely(call)
+            del call  # It may refer to a dropped future, whose finalizer releases a grant.
         self._inbox.close(_run_leftover)
 
 
@@ -225,20 +226,24 @@ class Timers:
 
     def _run(self) -> None:
         while not self._is_stopped:
-            with self._lock:
-                # Keep the last timer even if it is canceled: with an empty heap, the next one wakes this thread.
-                while len(self._heap) > 1 and self._heap[0][2].call is None:
-                    heappop(self._heap)
-                next_at = self._heap[0][0] if self._heap else None
-            if next_at is None or next_at > self._runtime.now():
-                event = self._inbox.take(next_at)
-                if callable(event):
-                    run_safely(event)
-                continue
-            with self._lock:
-                call = heappop(self._heap)[2].call
-            if call is not None:
-                run_safely(call)
+            self._step()
+
+    def _step(self) -> None:
+        """Wait for at most one call and run it. No reference to it remains, which could keep the client open."""
+        with self._lock:
+            # Keep the last timer even if it is canceled: with an empty heap, the next one wakes this thread.
+            while len(self._heap) > 1 and self._heap[0][2].call is None:
+                heappop(self._heap)
+            next_at = self._heap[0][0] if self._heap else None
+        if next_at is None or next_at > self._runtime.now():
+            event = self._inbox.take(next_at)
+            if callable(event):
+                run_safely(event)
+            return
+        with self._lock:
+            call = heappop(self._heap)[2].call
+        if call is not None:
+            run_safely(call)
 
 
 def run_safely(call: Call) -> None:

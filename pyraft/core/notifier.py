@@ -102,6 +102,7 @@ class Notifier:
                 self._current = event
                 _finish(event)
                 self._current = None
+                del event  # An idle thread must not keep a future and its result alive.
         finally:
             self._inbox.close(_finish)
 

@@ -211,6 +211,7 @@ class _Worker:
             job: _Job | None = self._inbox.take()
             while job is not None:
                 job()
+                del job  # An idle thread must not keep its future, request and response alive.
                 job = self._executor._next_job(self._inbox)
         finally:
             self._executor._on_worker_exit(self)
