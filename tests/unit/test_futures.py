@@ -766,3 +766,13 @@ def test_asyncio_wrap_future_retrieves_the_outcome_through_result():
         return await asyncio.wrap_future(future)
 
     assert asyncio.run(main()) == 2
+
+
+@pytest.mark.filterwarnings("error")
+def test_waiting_for_the_first_exception_does_not_warn_about_a_failed_future():
+    failed, running = RaftFuture(ThreadRuntime()), RaftFuture(ThreadRuntime())
+    failed.set_exception(ValueError())
+    found = concurrent.futures.wait([failed, running], return_when=concurrent.futures.FIRST_EXCEPTION)
+    assert found == ({failed}, {running})
+    with pytest.warns(RuntimeWarning, match="always true"):
+        bool(failed)
