@@ -301,8 +301,10 @@ class ClusterClient:
         """
         deadline = time.monotonic() + self._timeout
         last_error, denial, hint = "", "", self._hint
+        tried = set()
         for attempts in count(1):
             endpoint = self._retry.endpoint
+            tried.add(endpoint)
             try:
                 if not self._resolver.known(endpoint.host):  # The name may stand for several servers.
                     look_up(self._resolver, endpoint, time.monotonic() + _PROBE_SECONDS)
@@ -327,7 +329,7 @@ class ClusterClient:
                 self._retry.record_success()
                 self._responsive = endpoint
                 return result
-            is_first_pass = attempts < len(self._endpoints.all)
+            is_first_pass = not tried.issuperset(self._endpoints.all)
             if not is_first_pass and time.monotonic() >= deadline:
                 break
             self._retry.rotate(0.0 if is_first_pass else min(_RETRY_DELAY, deadline - time.monotonic()))

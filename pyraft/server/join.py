@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain, zip_longest
 from pathlib import Path
 from ssl import SSLContext, SSLError
 from typing import TYPE_CHECKING, Any, cast
@@ -171,11 +172,19 @@ class JoinTargets:
 
     def each(self, stopping: Signal) -> Iterator[_JoinTarget]:
         """Look the names up again, and yield each target once, unless the server stops."""
-        for address in self._addresses:
-            for target in self._targets_at(address):
-                if stopping.wait(0):
-                    return
-                yield target
+        for target in self._in_turns():
+            if stopping.wait(0):
+                return
+            yield target
+
+    def _in_turns(self) -> Iterator[_JoinTarget]:
+        """Yield one target of each name in turn, for the reasons given at ``EndpointPool.after``."""
+        remaining = []
+        for position, address in enumerate(self._addresses):
+            targets = self._targets_at(address)
+            yield targets.pop(position % len(targets))
+            remaining.append(targets)
+        yield from filter(None, chain.from_iterable(zip_longest(*remaining)))
 
     def is_own(self, description: dict[str, Any]) -> bool:
         """Return whether ``description`` is the status of this server."""

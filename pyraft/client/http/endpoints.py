@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -81,23 +81,33 @@ class EndpointPool:
     @property
     def all(self) -> list[Endpoint]:
         """All known endpoints, with the configured ones first."""
-        addresses = dict.fromkeys([*self._configured, *self._discovered])
-        return [endpoint for address in addresses for endpoint in self._endpoints_at(address)]
+        return [endpoint for address in self._addresses() for endpoint in self._endpoints_at(address)]
 
     def first(self) -> Endpoint:
         """Return the endpoint to try first."""
         self._look_up_in_advance(self._configured)
         return self._leader or self._configured[self._start % len(self._configured)]
 
-    def after(self, endpoint: Endpoint) -> Endpoint:
-        """Return the endpoint to try after ``endpoint`` has failed."""
-        if endpoint == self._leader:
+    def after(self, endpoint: Endpoint, tried: Mapping[Endpoint, int]) -> Endpoint:
+        """Return the endpoint to try after ``endpoint`` has failed.
+
+        The names take turns, because all IP addresses of a name may lead to the same silent server. Successive
+        names start at different IP addresses, because a firewall may drop a whole address family.
+
+        Args:
+            tried: For each address, the ``choice`` with which the caller last failed there.
+        """
+        if (leader := self._leader) is not None and leader.address == endpoint.address:
             self._leader = None
         if self._leader is not None:
             return self._leader
-        endpoints = self.all
-        position = endpoints.index(endpoint) if endpoint in endpoints else -1
-        candidates = endpoints[position + 1 :] + endpoints[: position + 1]
+        addresses = self._addresses()
+        position = addresses.index(endpoint.address) if endpoint.address in addresses else -1
+        candidates = [
+            candidate
+            for address in _starting_after(position, addresses)
+            for candidate in _starting_after(tried.get(address, endpoint.choice), self._endpoints_at(address))
+        ]
         return next((candidate for candidate in candidates if not self._is_avoided(candidate)), candidates[0])
 
     def record_response(self, endpoint: Endpoint, index: Any = None) -> None:
@@ -213,13 +223,23 @@ class EndpointPool:
         if self._leader not in self.all:
             self._leader = None
 
+    def _addresses(self) -> list[Endpoint]:
+        return list(dict.fromkeys([*self._configured, *self._discovered]))
+
     def _endpoints_at(self, address: Endpoint) -> list[Endpoint]:
         """Return an endpoint for each IP address of a host, or a single one while none is known."""
         count = 0 if self._resolver is None else len(self._resolver.known(address.host))
         return [self.with_cluster(address._replace(choice=choice)) for choice in range(max(count, 1))]
 
     def _usable_at(self, address: Endpoint) -> Endpoint | None:
-        return next((each for each in self._endpoints_at(address) if not self._is_avoided(each)), None)
+        """Return the endpoint of one member that has gone longest without failing, unless any is being skipped.
+
+        Followers keep naming a frozen leader for a while, and it is just as silent at its other IP addresses.
+        """
+        endpoints = self._endpoints_at(address)
+        if any(map(self._is_avoided, endpoints)):
+            return None
+        return min(endpoints, key=lambda endpoint: self._avoided.get(endpoint, (-inf, 0.0)))
 
     def _look_up_in_advance(self, addresses: list[Endpoint]) -> None:
         """Start the first lookup of each name now, because DNS may be down by the time of a failover."""
@@ -230,6 +250,10 @@ class EndpointPool:
     def _is_avoided(self, endpoint: Endpoint) -> bool:
         until, _ = self._avoided.get(endpoint, (-inf, 0.0))
         return until > self._now()
+
+
+def _starting_after(position: int, endpoints: list[Endpoint]) -> list[Endpoint]:
+    return endpoints[position + 1 :] + endpoints[: position + 1]
 
 
 def parse_endpoints(addresses: Any, name: str = "servers") -> list[Endpoint]:

@@ -138,6 +138,7 @@ class RetryPolicy:
         self._fail_fast = fail_fast
         self._backoff = RetryBackoff(runtime.random(name))
         self._endpoint: Endpoint | None = None
+        self._tried: dict[Endpoint, int] = {}  # See ``EndpointPool.after``.
         self._denied: set[Endpoint] = set()
         self._denials = 0
         self._denials_since = -inf
@@ -164,6 +165,7 @@ class RetryPolicy:
     def record_success(self) -> None:
         """Reset the backoff and forget earlier rejections."""
         self._backoff.reset()
+        self._tried.clear()
         self._last_denial = ""
         self._reset_denials()
 
@@ -178,7 +180,9 @@ class RetryPolicy:
 
     def rotate(self, max_delay: float = inf) -> None:
         """Switch to the next server and wait for the backoff, but no more than ``max_delay`` seconds."""
-        self._endpoint = self._endpoints.after(self.endpoint)
+        failed = self.endpoint
+        self._tried[failed.address] = failed.choice
+        self._endpoint = self._endpoints.after(failed, self._tried)
         delay = min(self._backoff.next_delay(), max_delay)
         if delay > 0:
             self._runtime.signal().wait(delay)

@@ -94,7 +94,7 @@ def test_client_backs_off_from_an_unreachable_leader():
             if servers.leader == inner:
                 attempts += 1
                 servers.avoid(inner)
-                assert servers.after(inner) == outer
+                assert servers.after(inner, {}) == outer
         return attempts
 
     assert count_attempts(600.0) < 20
