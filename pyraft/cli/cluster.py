@@ -495,12 +495,28 @@ class ClusterClient:
                 )
             time.sleep(_RETRY_DELAY)
         closest = self._retry.endpoint
+        self._resolve_servers()
         for endpoint in self._endpoints.all:
             if (member := self._member_status(endpoint)) is not None:
                 _check_same_cluster(status, endpoint, member)
                 if member["id"] == leader["id"]:
                     closest = endpoint
         return status, closest
+
+    def _resolve_servers(self) -> None:
+        """Wait up to ``--timeout`` for the names in ``--servers``, which a connection would skip if DNS is slow.
+
+        A failure is only a warning, because the name of a member that is down may not exist.
+        """
+        deadline = time.monotonic() + self._timeout
+        for endpoint in self._endpoints.all:
+            if self._resolver.known(endpoint.host):
+                continue
+            try:
+                look_up(self._resolver, endpoint, deadline)
+            except NotDeliveredError as error:
+                warning = f"cannot check that {endpoint} is in the same cluster: {error}"
+                print_safely(f"pyraft: {printable(warning)}", sys.stderr)
 
     def _advertised_endpoint(self, cluster: dict[str, Any], id: object) -> Endpoint:
         """Return the client address that the leader ``id`` advertises.
