@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
@@ -343,7 +344,8 @@ def _request_join(raft: Raft, target: _JoinTarget, id: str, address: str) -> Non
     if target.is_client_port():
         _request_join_over_http(target, id, address)
         return
-    request = pack([VERSION, "join", id, address])
+    # Without the nonce, a second copy of the request would remove the member that the first has added.
+    request = pack([VERSION, "join", id, address, os.urandom(16)])
     match unpack(raft.ask("", request, _JOIN_TIMEOUT, address=target.address).result()):
         case [int(kind), data, *_]:
             ProposalOutcome(kind, data).result()

@@ -12,7 +12,7 @@ bytes in requests and responses.
 from __future__ import annotations
 
 import struct
-from functools import cached_property, partial
+from functools import partial
 from itertools import accumulate, pairwise
 from math import inf
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from ..channel import BytesChannel
 from ..context import NodeContext
 from ..state.events import CommandsForwarded
 from .admission import Admission
+from .duplicates import DuplicateFilter
 from .forwarder import Batch, Forwarder, Pending
 
 _REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of commands
@@ -75,16 +76,11 @@ class CommandForwarder(Forwarder[Command]):
         self.admission = Admission(node)
         self._last_index = 0  # of the latest command that a leader appended
         self._proposals = node.proposals
+        self._duplicates = DuplicateFilter(node.runtime)
         self._bandwidth: float = _MAX_BYTES_PER_SECOND
         self._number = 0  # of the latest request
         self._unanswered: _Request | None = None
         self._must_query = False  # whether the RPC for the unanswered request has failed
-
-    @cached_property
-    def _sender(self) -> int:
-        """A number that identifies this run of the server, whose request numbers start from 1."""
-        runtime = self._node.runtime
-        return runtime.random(f"{self._name}:{runtime.wall_time_ns()}").getrandbits(64)
 
     # -- sending --
 
@@ -260,7 +256,9 @@ class CommandForwarder(Forwarder[Command]):
         if offsets[-1] > len(data):
             raise ValueError("the forwarded commands are truncated")
         parts = [data[start:end] for start, end in pairwise(offsets)]
-        return self._submit(term, sender, number, list(zip(parts[::2], parts[1::2], strict=True)))
+        submit = partial(self._submit, term, sender, number, list(zip(parts[::2], parts[1::2], strict=True)))
+        # A query repeats the number on purpose, and must reach the leader's queue to withdraw a waiting request.
+        return self._duplicates.respond(sender, number, submit) if count else submit()
 
     def _submit(
         self, term: int, sender: int, number: int, commands: list[tuple[bytes, bytes]]

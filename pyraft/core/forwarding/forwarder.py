@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from math import inf
 from operator import attrgetter
@@ -93,6 +93,12 @@ class Forwarder(ABC, Generic[P]):
         # The leader and term of the latest probe, and whether that leader accepts forwarded proposals.
         self._probed: tuple[Server, int] | None = None
         self._has_passed_probe = False
+
+    @cached_property
+    def _sender(self) -> int:
+        """A number that identifies this run of the server, whose request numbers start from 1."""
+        runtime = self._node.runtime
+        return runtime.random(f"{self._name}:{runtime.wall_time_ns()}").getrandbits(64)
 
     def put(self, pending: P, may_wait: bool = False) -> None:
         """Queue a proposal, or fail it if the queue is full.

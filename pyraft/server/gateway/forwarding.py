@@ -2,6 +2,9 @@
 
 Unlike the commands of ``Raft.apply``, these proposals are validated and turned into entries by the leader, which
 responds with their encoded results. Every version of the server understands these requests.
+
+A request ends with its sender, its slot and its number, by which the leader recognizes a duplicate. Each slot
+carries one request at a time, so the leader needs to remember only the latest. Older leaders ignore these fields.
 """
 
 from __future__ import annotations
@@ -42,6 +45,8 @@ class ProposalForwarder(Forwarder[PendingProposal]):
         self._raft = raft
         self._execute_locally = execute_locally
         self._max_batch = max_batch
+        self._number = 0  # of the latest request
+        self._slots: dict[Batch[PendingProposal], int] = {}
 
     def put(self, pending: PendingProposal, may_wait: bool = False) -> None:
         pending.size = 64 + sum(len(field) for field in pending.fields if isinstance(field, bytes | str))
@@ -54,17 +59,21 @@ class ProposalForwarder(Forwarder[PendingProposal]):
         while self._waiting and sum(batch.term == term for batch in self._in_flight) < _MAX_IN_FLIGHT:
             batch = self._next_batch(term, self._max_batch, _MAX_BATCH_BYTES)
             if leader.id != self._node.id:
-                self._when_done(self._request(leader, batch.proposals), partial(self._on_response, batch))
+                self._when_done(self._request(leader, batch), partial(self._on_response, batch))
                 continue
             self._finish(batch, [])
             self._back_off(term)  # The proposals may be queued again.
             for pending in batch.proposals:
                 self._execute_locally(pending)
 
-    def _request(self, leader: Server, proposals: list[PendingProposal]) -> RaftFuture[bytes]:
-        timeout = max(pending.deadline for pending in proposals) - self._node.runtime.now()
+    def _request(self, leader: Server, batch: Batch[PendingProposal]) -> RaftFuture[bytes]:
+        timeout = max(pending.deadline for pending in batch.proposals) - self._node.runtime.now()
+        proposals = [pending.fields for pending in batch.proposals]
+        slot = next(slot for slot in range(len(self._slots) + 1) if slot not in self._slots.values())
+        self._slots[batch] = slot
+        self._number += 1
         try:
-            request = pack([VERSION, "do", [pending.fields for pending in proposals]])
+            request = pack([VERSION, "do", proposals, self._sender, slot, self._number])
             return self._ask(leader, request, max(timeout, 0.001))
         except RaftError as error:  # The server is shut down, or a proposal cannot be encoded or sent.
             response: RaftFuture[bytes] = RaftFuture(self._node.runtime)
@@ -72,6 +81,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
             return response
 
     def _on_response(self, batch: Batch[PendingProposal], response: RaftFuture[bytes]) -> None:
+        del self._slots[batch]
         retries = []
         for pending, outcome in zip(batch.proposals, _outcomes(response, len(batch.proposals)), strict=True):
             if outcome.kind == NOT_LEADER or pending.should_retry(outcome, self._node.runtime.now):

@@ -14,6 +14,7 @@ from typing import Any
 from ..._advice import to_cli_advice
 from ...client.tracing import find_tracer
 from ...configuration import MembershipStep
+from ...core.forwarding.duplicates import DuplicateFilter
 from ...errors import (
     ConfigError,
     NotAppliedError,
@@ -151,6 +152,7 @@ class Gateway:
             self.versions.holds_migrations = hold_migrations
         self.ages = None if self._sessions is None else self._sessions.ages
         self._leader_clients: tuple[tuple[str | None, int], str | None] = (None, 0), None
+        self._duplicates = DuplicateFilter(self._runtime)
         self._forwarder = ProposalForwarder(raft, "forward", self._execute_or_forward)
         # Membership changes can take minutes, so they have a queue of their own.
         self._change_forwarder = ProposalForwarder(raft, "forward-change", self._execute_or_forward, 1)
@@ -664,7 +666,18 @@ class Gateway:
     # -- RPCs from other members -------------------------------------------------------------------
 
     def _handle_rpc(self, request: bytes) -> bytes | RaftFuture[bytes]:
-        match unpack(request):
+        """Respond to a request, and execute it only once if it identifies itself."""
+        fields = unpack(request)
+        execute = partial(self._execute_rpc, fields)
+        match fields:
+            case [1, "do", _, int(sender), int(slot), int(number), *_]:
+                return self._duplicates.respond((sender, slot), number, execute)
+            case [1, "restore" | "import", _, bytes(nonce), *_] | [1, "join", _, _, bytes(nonce), *_]:
+                return self._duplicates.respond(nonce, 1, execute)
+        return execute()  # It is safe to repeat, or comes from an older member.
+
+    def _execute_rpc(self, request: Any) -> bytes | RaftFuture[bytes]:
+        match request:
             case [1, "who", "ages", int(min_applied), int(after), *_] if self.ages is not None:
                 return pack(self.ages.export(min_applied, after))
             case [1, "who", "code", int(version), list(terms), *_] if self.versions is not None:
