@@ -86,13 +86,13 @@ class Proxy:
 
 
 @contextmanager
-def running_proxy(name, members):
+def running_proxy(name, members, configuration=documented_configuration):
     """Run a proxy for the client addresses ``members``, as an unprivileged user. It logs to stderr."""
     (address,) = free_addresses(1)
     # pytest's tmp_path is accessible only to the user who runs the tests.
     with tempfile.TemporaryDirectory(prefix=f"pyraft-{name}-") as temporary:
         directory = Path(temporary)
-        (directory / "pyraft.conf").write_text(documented_configuration(name, address, members))
+        (directory / "pyraft.conf").write_text(configuration(name, address, members))
         (directory / "main.conf").write_text(NGINX_MAIN if name == "nginx" else HAPROXY_MAIN)
         arguments = {
             "nginx": ["-p", temporary, "-c", "main.conf"],
