@@ -96,7 +96,7 @@ FAILOVER = Suite(
 
 GRPC_READS = Suite(
     "the pipelines that confirm reads are independent of entries, bounded, and opened only where they help",
-    ("tests/integration/transport/test_grpc_reads.py", "tests/sim/scenarios/test_direct_reads.py"),
+    ("tests/integration/transport/test_grpc_reads.py", "tests/sim/safety/reads/test_direct_reads.py"),
     (
         ("reads-queue-behind-entries", "transport/grpc_transport.py", "Lane.CONTROL if", "Lane.BULK if"),
         (

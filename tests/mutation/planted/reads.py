@@ -25,7 +25,7 @@ BOUNDED_STALENESS = Suite(
 
 DIRECT_ROUNDS = Suite(
     "only a quorum of responses to heartbeats sent after a read began confirms that read",
-    ("tests/sim/scenarios/test_direct_reads.py",),
+    ("tests/sim/safety/reads/test_direct_reads.py",),
     (
         (
             "direct-round-lacks-a-voter",
@@ -99,7 +99,7 @@ DIRECT_ROUNDS = Suite(
 
 FOLLOWER_READS = Suite(
     "a follower's request counts only where its heartbeat would, and commits only verified entries",
-    ("tests/sim/scenarios/test_follower_reads.py",),
+    ("tests/sim/safety/reads/test_follower_reads.py",),
     (
         (
             "read-request-ignores-term",

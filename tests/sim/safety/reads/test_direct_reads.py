@@ -191,10 +191,14 @@ def test_only_a_peer_without_support_gets_its_next_pipeline_late(rounds, error, 
     rounds.is_holding = False
     direct._on_error(channel, error("failed"))
     direct._on_error(channel)  # A send fails too.
-    rounds.cluster.run(20.0)
+    rounds.hold("-main", "-give-way")  # They would react to the leaps of the clock.
+    rounds.cluster.run(0.3)
+    rounds.leader.clock.leap(20.0)
+    rounds.cluster.run(0.3)
     assert (channel.replication in direct._channels) == is_retried
     rounds.read()
-    rounds.cluster.run(11.0)
+    rounds.leader.clock.leap(11.0)
+    rounds.cluster.run(0.5)
     assert direct._channels[channel.replication].is_prompt
 
 
