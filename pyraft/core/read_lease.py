@@ -136,10 +136,13 @@ def end_vote(node: NodeContext) -> None:
 def with_current_max_lease(node: NodeContext, hard_state: HardState) -> HardState:
     """Return ``hard_state`` with the maximum grant duration reset to match the current settings.
 
-    Call this only when earlier grants no longer bind this server, so that the value must cover only future
-    grants.
+    The duration is not lowered while a grant binds this server. A vote request from the holder may be a late
+    copy, so the holder may still rely on the grant, which must survive a restart.
     """
     max_lease_s = node.config.heartbeat_timeout if node.config.lease_reads else 0.0
+    is_lowered = max_lease_s < hard_state.max_lease_s
+    if is_lowered and not node.state.is_sole_voter and not is_free_to_elect(node, node.id):
+        return hard_state
     return (
         hard_state if hard_state.max_lease_s == max_lease_s else replace(hard_state, max_lease_s=max_lease_s)
     )

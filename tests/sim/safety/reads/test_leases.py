@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from pyraft import TransportError
-from pyraft.messages import GIVES_LEASE_BACK, AppendEntriesRequest, TimeoutNowRequest
+from pyraft.core.read_lease import is_free_to_elect
+from pyraft.messages import GIVES_LEASE_BACK, AppendEntriesRequest, RequestVoteRequest, TimeoutNowRequest
 from tests.support.read_scripts import LEADER_READS, TIMEOUT, calls, streams
 
 NO_GRANTS = {"lease_reads": False}
@@ -218,3 +219,40 @@ def test_voter_grants_no_lease_while_it_stores_a_vote(script):
     cluster.run_until(lambda: cluster["n3"].leader_id == "n3", TIMEOUT / 10)
     cluster.write("n3")
     cluster.read_all("n1", LEADER_READS)
+
+
+@pytest.mark.parametrize("timeout", [TIMEOUT, TIMEOUT / 5], ids=["same timeout", "shorter timeout"])
+def test_repeated_vote_request_of_the_holder_does_not_shorten_the_stored_grant(script, timeout):
+    cluster = script(3, "lease", {"n2": {"leader_lease_timeout": TIMEOUT / 5}, "n3": NO_GRANTS})
+    cluster["n2"].reload_config(replace(cluster["n2"].reloadable_config(), heartbeat_timeout=timeout))
+    request = RequestVoteRequest(cluster["n1"]._node.context.header, cluster["n1"].term, 1, 1, False)
+    cluster.network.deliver_again("n1:7000", "n2:7000", request, 0.001)
+    cluster.run(0.002)
+    cluster.restart("n2")
+    overthrow(cluster, "n2", "n3")
+
+
+def test_stored_duration_follows_the_settings_once_no_grant_binds(script):
+    cluster = script(3, "lease", {"n2": {"leader_lease_timeout": TIMEOUT / 5}})
+    cluster.crash("n1", power_loss=True)
+    cluster["n2"].reload_config(replace(cluster["n2"].reloadable_config(), heartbeat_timeout=TIMEOUT / 5))
+    cluster.settle()
+    cluster.hold("n3-beat-*", "n3-repl-*")
+    cluster.elect("n3", "n2")
+    assert cluster["n2"]._node.context.state.hard_state.max_lease_s == TIMEOUT / 5
+
+
+def test_restarted_holder_is_elected_again_during_the_grants(script):
+    cluster = script(2, "lease")
+    cluster.restart("n1")
+    cluster.elect("n1")
+
+
+def test_grant_from_before_lease_reads_were_disabled_is_not_renewed(script):
+    cluster = script(2, "lease")
+    cluster.servers["n2"].settings = NO_GRANTS
+    cluster.restart("n2")
+    cluster.run(0.9 * TIMEOUT)
+    assert not cluster["n1"].read_index().done()
+    cluster["n1"].leadership_transfer("n2").result(TIMEOUT)
+    assert is_free_to_elect(cluster["n2"]._node.context, "n1")
