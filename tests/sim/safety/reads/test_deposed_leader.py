@@ -1,11 +1,14 @@
 """Only a quorum of voters, responding in the leader's term to requests sent after a read began, confirms it."""
 
+from fnmatch import fnmatchcase
 from types import SimpleNamespace
 
 import pytest
 
 from pyraft.core.direct_reads import ROUND_TIMEOUT
-from pyraft.messages import AppendEntriesResponse
+from pyraft.core.state.leadership import Leadership
+from pyraft.messages import AppendEntriesResponse, ReadIndexRequest
+from pyraft.transport.base import IncomingRpc
 from tests.support.read_scripts import LEADER_READS, ROUNDS, TIMEOUT, calls, streams
 
 each_round = pytest.mark.parametrize("path", ROUNDS)
@@ -198,3 +201,47 @@ def test_read_that_is_queued_behind_the_step_down_asks_the_new_leader(script):
     cluster.read_all("n1", LEADER_READS)
     cluster.release("n1-main")
     cluster.finish()
+
+
+@pytest.mark.parametrize("change", ["alive", "term"])
+def test_leader_confirms_nothing_once_its_step_down_has_begun(script, monkeypatch, change):
+    cluster = script()
+    node = cluster["n1"]._node.context
+    cluster.pause_after_loading(monkeypatch, Leadership, "commit_index", "receiver")
+    request, responses = ReadIndexRequest(cluster["n2"]._node.context.header, cluster["n1"].term), []
+    cluster.hold("n1-main")
+    cluster.depose("n3", "n2")
+    cluster.scheduler.spawn(
+        "receiver", lambda: cluster["n1"]._node.receive(IncomingRpc(request, responses.append))
+    )
+    cluster.settle()
+    # Depending on the cause of the step-down, the main thread makes either change first.
+    if change == "alive":
+        node.leadership.alive = False
+    else:
+        node.state.adopt_term(node.leadership.term + 1)
+    cluster.release("receiver")
+    assert not responses
+
+
+def test_slow_probe_is_not_followed_by_another_whose_response_could_confirm_a_read(script):
+    def withhold_on_pipelines(message, arrive):
+        def receive():
+            if fnmatchcase(cluster.scheduler.current.name, streams("n2")):
+                withheld.append(arrive)
+            else:
+                arrive()
+
+        return receive
+
+    cluster, withheld = script(), []
+    cluster.elect("n2", "n3")
+    cluster.network.journal = SimpleNamespace(follow=withhold_on_pipelines)
+    cluster.open_pipelines("n2")
+    cluster.servers["n2"].clock.leap(0.2)
+    cluster.read("n2", "verify_leader")
+    cluster.depose("n1", "n3")
+    assert withheld
+    for deliver in withheld:
+        deliver()
+        cluster.read("n2")

@@ -5,6 +5,7 @@ from io import BytesIO
 import pytest
 
 from pyraft.configuration import Configuration
+from pyraft.core.state.leadership import Leadership
 from pyraft.snapshots import SnapshotMeta
 from tests.support.read_scripts import PATHS, TIMEOUT, streams
 from tests.support.simulated_restores import BACKUP, restore
@@ -117,3 +118,24 @@ def test_restore_on_a_deposed_leader_is_no_contact_with_the_voters(script):
     restore_on_n1(cluster)
     assert cluster["n1"].status().snapshot_index
     cluster.read("n1", "verify_leader")
+
+
+def test_confirmed_read_does_not_complete_just_before_a_backup_is_loaded(script):
+    cluster = script(2, "regular")
+    cluster.hold("n1-fsm")
+    cluster.read("n1")
+    restored = restore_on_n1(cluster)
+    cluster.hold("n1-snap", "n1-user")
+    cluster.release("n1-fsm")
+    cluster.release("n1-user")
+    commit(cluster, restored)
+
+
+def test_lease_read_that_a_restore_overtakes_does_not_expose_it(script, monkeypatch):
+    cluster = script(2, "lease")
+    cluster.hold("n1-repl-*")
+    cluster.pause_after_loading(monkeypatch, Leadership, "commit_index", "n1-user")
+    cluster.read("n1")
+    restored = restore_on_n1(cluster)
+    cluster.release("n1-user")
+    commit(cluster, restored)

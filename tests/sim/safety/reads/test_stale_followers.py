@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft.messages import ReadIndexRequest, ReadIndexResponse
+from pyraft.messages import AppendEntriesRequest, ReadIndexRequest, ReadIndexResponse
 from pyraft.transport.base import IncomingRpc
 from tests.support.read_scripts import LEADER_READS, PATHS, ROUNDS, TIMEOUT, calls, streams
 
@@ -95,3 +95,42 @@ def test_former_leader_gives_no_read_index(script):
     assert cluster.read("n1", "verify_leader").is_done
     cluster.read_all("n2")
     cluster.finish()
+
+
+def test_snapshot_at_the_read_index_or_just_before_it_does_not_block_the_read(script):
+    cluster = script()
+    cluster.read("n3")
+    cluster["n3"].snapshot().result(TIMEOUT)
+    cluster.restart("n3")
+    cluster.read("n1", "verify_leader")
+    assert cluster.read("n3", "read").is_done
+    cluster.elect("n2", "n3")
+    assert cluster.read("n3").is_done
+
+
+def test_heartbeat_of_an_earlier_term_is_not_acknowledged_although_its_sender_leads_again(script):
+    cluster = script()
+    header, term = cluster["n1"]._node.context.header, cluster["n1"].term
+    cluster.elect("n2", "n3")
+    cluster.elect("n1", "n3")
+    responses = []
+    cluster["n3"]._node.receive(IncomingRpc(AppendEntriesRequest(header, term), responses.append))
+    cluster.settle()
+    assert responses[0].term > term and not responses[0].success
+
+
+def test_late_read_index_does_not_expose_a_state_machine_that_has_failed(script):
+    cluster = script(2)
+    cluster.read("n2")
+    cluster.delay_responses("n2")
+    cluster.scheduler.unhold(streams("n2"))
+    read = cluster["n2"].read_index()
+    cluster.settle()
+    cluster.hold("n2-fsm")
+    for _ in range(2):  # The second request announces the commit of the first.
+        cluster.write("n1")
+    cluster.hold("n2-main")
+    cluster.servers["n2"].fsm_error = MemoryError()
+    cluster.release("n2-fsm")
+    cluster.deliver_responses("n2")
+    assert read.exception(TIMEOUT), "the state may hold half a command"
