@@ -12,7 +12,7 @@ from pyraft.core.roles.vote_guard import must_screen
 from pyraft.core.rpc_handlers import handle_request, with_sender
 from pyraft.core.rules.election import MAX_TERM, CatchUpTarget, HardState, may_have_participated
 from pyraft.core.rules.membership import Configurations
-from pyraft.core.rules.replication import next_index_after_hint
+from pyraft.core.rules.replication import agreement_bound, next_index_after_hint
 from pyraft.errors import CorruptStoreError, TransportError
 from pyraft.logstore import InmemStore
 from pyraft.messages import OLDEST_ACCEPTED_PROTOCOL_VERSION, RpcHeader
@@ -166,3 +166,7 @@ def test_committed_entry_is_never_overwritten_and_only_a_member_that_tries_stops
     else:
         assert isinstance(handle_request(node, conflicting), TransportError)
     assert node.state.log.last == last_position("122")
+
+
+def test_search_for_a_match_survives_a_concurrent_compaction():
+    assert agreement_bound({8: 3, 9: 3}.get, 1, 9, 2).index < 8

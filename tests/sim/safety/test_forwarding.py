@@ -322,3 +322,21 @@ def test_command_that_failed_for_lack_of_a_leader_is_not_sent_again():
         script.isolate()
         script.until(lambda: n2.raft.leader_id, 30)
         assert script.finish() == []
+
+
+def test_size_limit_of_a_former_leader_rejects_no_command():
+    with WriteScript() as (script, n1, n2, n3):
+        script.restart(n1)
+        reconfigure(n1, max_command_bytes=1)
+        write = script.write(n2, b"large", forward=True)
+        script.elect(n3)
+        assert write.result(1) == 1
+
+
+def test_member_with_a_full_backlog_holds_a_command_back():
+    with WriteScript() as (script, n1, n2, _):
+        script.intercept("hold request", entries_from(3), dst=n2)
+        script.write(n2, *[b"a"] * 100, forward=True)
+        script.run(1)
+        assert 0 < len(n1.fsm.commands) < 100
+        assert script.finish() == [b"a"] * 100

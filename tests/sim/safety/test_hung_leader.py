@@ -211,3 +211,19 @@ def test_leader_whose_state_machine_hangs_chooses_a_successor_that_can_lead(firs
             script.run(4)
             script.crash(n2)
         assert_replaced(script, n1, 15)
+
+
+def test_leader_passes_over_an_unfit_successor_that_has_the_longest_log():
+    with timed(5) as (script, n1, n2, *fit):
+        script.checker.expects_divergence = True
+        n2.fsm_delay = FOREVER
+        script.write(n1, b"a")
+        script.run(3)
+        for server in fit:
+            script.slow_disk(server, 0.3)
+        n1.fsm.commands = None
+        deadline = script.now + 8  # A transfer that fails is repeated only after ten timeouts.
+        while is_leading(n1) and script.now < deadline:
+            script.write(n1, b"b")
+            script.run(0.15)
+        script.until(lambda: any(map(is_leading, fit)), 2)

@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 from itertools import product
+from queue import Queue
 
 import pytest
 
-from pyraft.core.replication.append_entries import RequestBuilder, ResponseHandler
+from pyraft.core.replication.append_entries import (
+    PipelineFailed,
+    RequestBuilder,
+    ResponseHandler,
+    ResponseReady,
+)
+from pyraft.core.replication.flow_control import PipelineState, SentRequest
+from pyraft.core.rules.election import LogPosition
+from pyraft.core.rules.membership import Change
 from pyraft.core.state.events import ForeignLogFound, HigherTermSeen, PeerMatched
 from pyraft.messages import AppendEntriesResponse, RpcHeader, TimeoutNowRequest
 from pyraft.transport.base import IncomingRpc
@@ -114,3 +123,58 @@ def test_commit_does_not_allow_reads_again_while_a_restore_forbids_them():
     leader.node.leadership.is_readable = False
     leader.commit()
     assert not leader.node.leadership.is_readable
+
+
+def test_leader_that_removes_itself_stays_until_that_entry_is_committed():
+    leader = SteppedLeader()
+    leader.apply(b"a")
+    leader.change(Change.REMOVE_SERVER, "s1")
+    for id in "s2", "s3":
+        leader.hold(id, 3)
+    assert leader.commit_index == 3 and not leader.is_leaving
+    leader.commit()
+    assert leader.is_leaving
+
+
+def test_new_server_with_a_foreign_log_is_rejected_at_once():
+    leader = SteppedLeader()
+    change = leader.change(Change.ADD_VOTER, "s4")
+    assert not change.done()
+    leader.serve(ForeignLogFound(peer(leader, "s4"), "s4"))
+    assert change.exception(0) and "s4" not in leader.members
+
+
+def test_leader_is_silent_while_it_stores_a_higher_term(monkeypatch):
+    leader, may_send = SteppedLeader(), []
+    monkeypatch.setattr("pyraft.logstore.InmemStore.set", lambda *_: may_send.append(peer(leader).may_send()))
+    leader.serve(HigherTermSeen(peer(leader), 2))
+    assert may_send == [False]
+
+
+def test_request_carries_the_checksum_that_exposes_a_foreign_log():
+    leader = SteppedLeader()
+    leader.apply(b"a")
+    node = leader.node
+    request = RequestBuilder(node.runtime, node.header, peer(leader), node.state.log, None).build(3)
+    assert request.lineage == node.state.log.checksum.encode_at(LogPosition(1, 2)) != b""
+
+
+@pytest.mark.parametrize("is_leading", [False, True])
+def test_only_a_current_leader_sends_a_snapshot_for_missing_entries(is_leading):
+    leader = SteppedLeader()
+    node = leader.node
+    builder = RequestBuilder(node.runtime, node.header, peer(leader), node.state.log, None)
+    node.leadership.alive = is_leading
+    node.state.log.reset(LogPosition(1, 9))
+    assert builder.build(3) is None and builder.needs_snapshot == is_leading
+
+
+def test_idle_replicator_is_woken_by_a_rejection_or_a_surplus_response():
+    leader, stream = SteppedLeader(), PipelineState()
+    node, inbox = leader.node, Queue()
+    handler = ResponseHandler(node.runtime, peer(leader), node.state.log, node.inbox.put, inbox)
+    handler.defers_wakeup = True
+    stream.outstanding.extend([SentRequest(append_request(1, (2, 1)), 0.0, 0)] * 2)
+    for success in True, False, True:
+        handler.on_response(stream, AppendEntriesResponse(RpcHeader("s2", "s2"), 1, 2, success))
+    assert [type(event) for event in inbox.queue] == [ResponseReady, PipelineFailed]
