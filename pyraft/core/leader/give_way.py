@@ -94,7 +94,10 @@ class GiveWay:
         can_commit = is_elected(configuration, [node.id, *(id for id in voters if not voters[id].is_blocked)])
         # This server's log is longer, so a successor must win without its vote.
         is_replaceable = not can_commit and is_elected(configuration, voters)
-        return [id for id in voters if is_replaceable and not node.has_failed_to_serve(id)]
+        # A transfer to a voter that has diverged fails, even if it is forced.
+        faults = {id: why_unfit(node, id, needs_majority=True) for id in voters}
+        eligible = [id for id, unfit in faults.items() if unfit is None or not unfit.has_diverged]
+        return [id for id in eligible if is_replaceable and not node.has_failed_to_serve(id)]
 
     def _better_appliers(self, voters: dict[str, PeerReplication]) -> list[str]:
         """Return the possible successors, if this leader trails them in storing or applying, or has diverged."""

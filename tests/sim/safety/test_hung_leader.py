@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.write_scripts import WriteScript, is_leading
+from tests.support.write_scripts import WriteScript, appends, is_leading
 
 FOREVER = 1000.0
 
@@ -227,3 +227,19 @@ def test_leader_passes_over_an_unfit_successor_that_has_the_longest_log():
             script.write(n1, b"b")
             script.run(0.15)
         script.until(lambda: any(map(is_leading, fit)), 2)
+
+
+def test_leader_whose_large_messages_reach_only_a_diverged_voter_is_replaced():
+    def is_large(request):
+        return appends(request) and len(request.outcomes) + sum(len(e.data) for e in request.entries) > 1400
+
+    with timed(5) as (script, n1, n2, *fit):
+        script.checker.expects_divergence = True
+        n2.fsm.commands = None
+        script.write(n1, b"a")
+        script.run(4)
+        for server in fit:
+            script.intercept("lose request", is_large, n1, server)
+        script.write(n1, b"x" * 2000)
+        script.until(lambda: any(map(is_leading, fit)), 4)
+        script.write(script.leader(), b"served").result(1)
