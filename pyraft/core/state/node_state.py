@@ -216,11 +216,12 @@ class NodeState:
                 f"{self.server_id} tried to commit entry {index}, but its log ends at "
                 f"{self.log.last.index}. Keep its data directory and report a bug: Raft forbids this (§5.3)."
             )
-        self.commit_index = index
-        self.configurations = self.configurations.with_commit(index)
+        # Save first. During the write, a leader would otherwise report a commit that its read indexes lack.
         if index >= self.next_checksum_save:
             self.next_checksum_save = index + CHECKSUM_SAVE_INTERVAL
             self._save_checksum(LogPosition(self.log.term_at(index) or 0, index))
+        self.commit_index = index
+        self.configurations = self.configurations.with_commit(index)
 
     def _save_checksum(self, committed: LogPosition) -> None:
         try:
