@@ -39,7 +39,7 @@ from .faults.aimed.overload import Overload
 from .faults.aimed.priorities import Priorities
 from .faults.base import Fault
 from .faults.corner_cases import CrashAtPoint
-from .faults.episodes import Episodes
+from .faults.episodes import Episodes, OneEpisode
 from .faults.lease import DriftingLease
 from .faults.process import Crash
 from .faults.profiles import (
@@ -64,6 +64,7 @@ from .service.limits import TightLimits
 from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
+from .sim.thresholds import LOW_THRESHOLDS, lowered
 from .sim.violation import Violation
 from .sim_kv import KvFsm, on_disk_with_sessions
 
@@ -72,9 +73,9 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 _VERSION = 1
 _MAX_SERVERS = 25
 LONG_PROBABILITY = 0.004  # A long seed takes as much CPU time as a hundred short ones.
-_SCRIPT_PROBABILITY = 0.42  # that a short seed has a lasting fault, priorities, overload or errands
 _EXCERPT_PROBABILITY = 0.04  # that a short seed is the beginning of a long one
 _EXCERPT_SECONDS = 2.0
+_EPISODE_SECONDS = 0.8  # in which a short seed starts episodes
 _EPISODE_PROBABILITY = 0.25  # the probability that a long seed runs episodes instead of other faults
 _FORWARD_PROBABILITY = 0.3  # of the seeds of the other workloads than the service
 _JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
@@ -87,6 +88,8 @@ WORKLOADS = ("core", "service", "on-disk", "releases")
 commands to a state machine on disk, and real clients of an application whose releases are being deployed."""
 
 _SCRIPTS = (Priorities.name, Overload.name, Errands.name)
+_TURNS = (*(Ambush.name, Lasting.name, Ambush.name, OneEpisode.name, Ambush.name) * 4, *_SCRIPTS)
+"""The faults of consecutive short seeds. Their number is prime, so each meets every workload and episode."""
 _OWN_FSM = {"service": "Sessions(Store())", "releases": "its own application"}
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
@@ -174,6 +177,8 @@ class Scenario:
             deploys three releases of a ``Replicated`` class or, for an odd seed, of a ``SqliteFSM``.
         beside: For the service workload, "memory" or "disk" runs the store beside a ``KvFsm`` that is kept there.
         short: Whether to omit the final checks that add load and further failures.
+        low_thresholds: The groups of internal size thresholds to lower, such as "checksums". They are lowered in
+            the entire process while the scenario runs.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -195,6 +200,7 @@ class Scenario:
     workload: str = "core"
     beside: str = ""
     short: bool = False
+    low_thresholds: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if not _is_integer(self.seed):
@@ -211,6 +217,7 @@ class Scenario:
         for first, end in self.calm:
             _check_count("calm: from", first, 0, None)
             _check_count("calm: to", end, first, None)
+        _check_thresholds(self.low_thresholds)
         self._check_workload()
         self.make_config()
         self.make_limits()
@@ -292,6 +299,7 @@ class Scenario:
             raise ConfigError(f"scenario must be a JSON object with version {_VERSION}")
         values["faults"] = _specs("faults", FaultSpec, values.get("faults", []))
         values["clients"] = _specs("clients", ClientSpec, values.get("clients", []))
+        values["low_thresholds"] = _as_tuple(values.get("low_thresholds", []))
         for name in ("config", "limits", "policy_parameters"):
             if not isinstance(values.setdefault(name, {}), dict):
                 raise ConfigError(f"{name} must be a JSON object, got {values[name]!r}")
@@ -310,7 +318,7 @@ def _supports_fault(workload: str, name: str) -> bool:
     """Return whether a workload can run with the named fault."""
     if workload == "releases":
         return KIND_OF[name] in RELEASE_FAULTS
-    if name in _SCRIPTS:
+    if name in (*_SCRIPTS, OneEpisode.name):
         return workload != "service"
     return KIND_OF[name] not in (OlderBackups, *(CORE_FAULTS if workload == "service" else SERVICE_FAULTS))
 
@@ -406,7 +414,7 @@ def draw_scenario(
         servers: The number of servers. By default, the seed chooses 3 or 5.
         seconds: The virtual seconds to run with faults. A short scenario may use fewer.
         episodes: The probability that a long scenario runs episodes (short, scripted failure sequences) instead
-            of other faults. The service and releases workloads have no episodes.
+            of other faults. 0 also omits them from short scenarios. The service and releases workloads have none.
         workload: "core", "service", "on-disk" or "releases", as in ``Scenario``.
         long: The probability of a long scenario, with steady load, faults at random times and all final checks.
             A short one aims its faults at a few requests or, in the releases workload, deploys a careless release.
@@ -420,7 +428,7 @@ def draw_scenario(
     scenario = _draw_long(seed, servers, seconds, episodes, workload)
     if is_long(seed, long):
         return scenario
-    return _shortened(scenario, servers)
+    return _with_low_thresholds(_shortened(scenario, servers, has_episodes=episodes > 0))
 
 
 def is_long(seed: int, probability: float) -> bool:
@@ -428,7 +436,7 @@ def is_long(seed: int, probability: float) -> bool:
     return Random(f"scenario/{seed}/long").random() < probability
 
 
-def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
+def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> Scenario:
     """Return a short scenario with the limits and the scheduling policy of ``scenario``."""
     rng, is_service = Random(f"scenario/{scenario.seed}/short"), scenario.workload == "service"
     drawn_servers, roll = rng.choice([3, 3, 3, 3, 4, 5, 5]), rng.random()
@@ -440,8 +448,11 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
     if roll < (0.4 if is_service else _EXCERPT_PROBABILITY):
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
-    if roll > 1 - _SCRIPT_PROBABILITY and not is_service:
-        (kind,) = rng.choices([Lasting.name, *_SCRIPTS], [28, 5, 3, 6])
+    kind = Ambush.name if is_service else _TURNS[scenario.seed % len(_TURNS)]
+    if kind == OneEpisode.name and has_episodes:
+        seconds = min(scenario.seconds, _EPISODE_SECONDS)
+        return replace(_with_episodes(scenario, 1.0, kind), seconds=seconds)
+    if kind in (Lasting.name, *_SCRIPTS):
         return _with_script(scenario, kind, config["lease_reads"])
     timeout = rng.choice([0.1, 0.1, 0.1, 0.3, 0.3, 1.0])
     config |= {
@@ -452,16 +463,27 @@ def _shortened(scenario: Scenario, servers: int | None) -> Scenario:
         "trailing_logs": rng.choice([0, 0, 0, 2]),
         "catch_up_rounds": rng.choice([0, 10]),
         "shutdown_on_remove": rng.random() < 0.5,
+        "max_append_entries": rng.choice([1, 2, 3, 4096, 4096]),
+        "max_uncommitted_entries": rng.choice([3, 65536, 65536]),
     }
     client = ClientSpec(0.5 / timeout, keys=2, forward=rng.random() < 0.5)
     return replace(
         scenario,
         seconds=min(scenario.seconds, (5 if is_service else 12) * timeout),
         config=scenario.config | config,
+        limits=scenario.limits | rng.choice([{}, {"compact_bytes": 100}]),
         clients=scenario.clients if is_service else (client,),
         faults=(FaultSpec(Ambush.name, timeout / 4, 0.001),),
         preempt_lines=0.03 if rng.random() < 0.03 and not is_service else 0.0,
     )
+
+
+def _with_low_thresholds(scenario: Scenario) -> Scenario:
+    """Return ``scenario`` with some thresholds lowered, unless its checks assume the speed of the defaults."""
+    if not scenario.short or any(fault.kind in _SCRIPTS for fault in scenario.faults):
+        return scenario
+    rng = Random(f"scenario/{scenario.seed}/thresholds")
+    return replace(scenario, low_thresholds=tuple(group for group in LOW_THRESHOLDS if rng.random() < 0.5))
 
 
 def _with_script(scenario: Scenario, kind: str, lease_reads: bool) -> Scenario:
@@ -471,6 +493,7 @@ def _with_script(scenario: Scenario, kind: str, lease_reads: bool) -> Scenario:
         seconds=min(scenario.seconds, 1.0),
         config={"lease_reads": lease_reads},
         limits={},
+        low_thresholds=(),
         faults=(FaultSpec(kind, 0.01, 1.0, only=(0,)),),
         clients=(ClientSpec(2.0),),
         preempt_lines=0.0,
@@ -620,7 +643,7 @@ def _with_tight_limits(scenario: Scenario) -> Scenario:
     return replace(scenario, config={**scenario.config, **snapshots}, faults=(*scenario.faults, *faults))
 
 
-def _with_episodes(scenario: Scenario, probability: float) -> Scenario:
+def _with_episodes(scenario: Scenario, probability: float, kind: str = Episodes.name) -> Scenario:
     """Return ``scenario``, with its faults replaced by episodes with the given probability.
 
     Episodes use short timeouts, so that many fit into a run, and short logs, so that new members catch up
@@ -644,7 +667,7 @@ def _with_episodes(scenario: Scenario, probability: float) -> Scenario:
         scenario,
         config=config,
         clients=(ClientSpec(rate=30.0, keys=3),) * 2,
-        faults=(FaultSpec(Episodes.name, 0.03, 0.001),),
+        faults=(FaultSpec(kind, 0.03, 0.001),),
         preempt_lines=0.0,
     )
 
@@ -735,7 +758,8 @@ def run_scenario(
         _check_accepts_fsm(scenario.workload)
     if fsm is None and not scenario.fsm and scenario.workload == "on-disk":
         fsm = on_disk_with_sessions
-    result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
+    with lowered(scenario.low_thresholds):
+        result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
     gc.collect()  # Collect only now that the cluster is unreachable; collecting earlier would scan it twice.
     return result
 
@@ -831,6 +855,12 @@ def _check_number(subject: str, value: Any, unit: str) -> None:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if not is_number or not isfinite(value) or value <= 0:
         raise ConfigError(f"{subject} must be a positive number of {unit}, got {value!r}")
+
+
+def _check_thresholds(groups: Any) -> None:
+    known = tuple(LOW_THRESHOLDS)
+    if not isinstance(groups, tuple) or not all(group in known for group in groups):
+        raise ConfigError(f"low_thresholds must list only the groups {', '.join(known)}, got {groups!r}")
 
 
 def _check_only(subject: str, only: Iterable[int] | None) -> None:

@@ -41,6 +41,7 @@ from ...errors import (
     StorageError,
     TransferFailedError,
     TransportError,
+    VerificationFailedError,
 )
 from ...futures import ApplyFuture, RaftFuture
 from ...log import Log, LogType
@@ -275,6 +276,11 @@ class ApiCallKind(Enum):
     CAMPAIGN = "campaign"
     RESTORE = "restore"
     SNAPSHOT = "snapshot"
+    BARRIER = "barrier"
+    ASK = "ask"
+    CHANGE_MEMBERS = "change_members"
+    VERIFY_STATE = "verify_state"
+    ACCEPT_REPLAY = "accept_replay"
 
     @property
     def label(self) -> str:
@@ -312,6 +318,11 @@ _EXPECTED_CALL_ERRORS: dict[ApiCallKind, tuple[type[RaftError], ...]] = {
     ),
     ApiCallKind.CAMPAIGN: (NotVoterError, NotLeaderError),
     ApiCallKind.SNAPSHOT: (NothingNewToSnapshotError, SnapshotFailedError, StorageError),
+    ApiCallKind.BARRIER: (NotAppliedError, OutcomeUnknownError),
+    ApiCallKind.ASK: (TransportError,),
+    ApiCallKind.CHANGE_MEMBERS: (QuorumLossError, NotAppliedError, OutcomeUnknownError),
+    ApiCallKind.VERIFY_STATE: (NotLeaderError, VerificationFailedError),
+    ApiCallKind.ACCEPT_REPLAY: (),
     ApiCallKind.RESTORE: (
         ConfigError,
         NotLeaderError,
@@ -506,6 +517,11 @@ class ApiCallChecker:
                 if getattr(call.future, "index", 0) <= call.committed:
                     self._check_verified(checker, call)
                 checker.coverage_observer.reached("change succeeded")
+            case ApiCallKind.BARRIER if not call.committed < value < len(checker.committed):
+                self._on_violation(
+                    "I11",
+                    f"a barrier on {call.server.id} returned {value}, which is not a newly committed entry",
+                )
             case ApiCallKind.CAMPAIGN:
                 checker.coverage_observer.reached("campaign asked for")
             case ApiCallKind.SNAPSHOT:

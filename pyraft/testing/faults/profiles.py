@@ -19,7 +19,7 @@ from .aimed.overload import Overload
 from .aimed.priorities import Priorities
 from .base import Fault
 from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders, MinimalStore
-from .episodes import Episodes
+from .episodes import Episodes, OneEpisode
 from .foreign_logs import DifferingEntry, OtherClustersDisk
 from .lease import LEASE_FAULTS, DriftingLease
 from .recovering import LostMajority
@@ -80,6 +80,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     LateOrders,
     membership.VerifyStates,
     Episodes,
+    OneEpisode,
     Ambush,
     Lasting,
     Errands,

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from io import BytesIO
 from random import Random
 from typing import Any
 
@@ -78,6 +80,51 @@ class Requests:
         """Take a snapshot, which compacts the log."""
         self._call(server, ApiCallKind.SNAPSHOT, Raft.snapshot)
 
+    def backup(self, server: SimServer) -> None:
+        """Write a backup, which must be as recent as a snapshot."""
+        self._call(server, ApiCallKind.SNAPSHOT, lambda raft: raft.backup(BytesIO()))
+
+    def barrier(self, server: SimServer) -> None:
+        """Submit a barrier to the leader, and wait on ``server`` for a leader and for the next entry."""
+        cluster, raft = self._cluster, server.raft
+        index, timeout = len(cluster.checker.committed), cluster.config.election_timeout
+
+        def wait() -> None:
+            with suppress(RaftShutdownError, TimeoutError):
+                raft.wait_for_leader(timeout)
+                raft.wait_applied(index, timeout)
+                if raft.applied_index < index:
+                    cluster.checker.violate("I11", f"wait_applied({index}) returned early on {server.id}")
+
+        self._call(cluster.current_leader() or server, ApiCallKind.BARRIER, Raft.barrier)
+        if server.is_serving:
+            cluster.scheduler.spawn(f"user-{server.id}-wait", wait, server.group)
+
+    def verify_state(self, server: SimServer) -> None:
+        """Compare the members' states. The checker fails the run if they differ."""
+        timeout = self._rng.choice([0.5, 3.0]) * self._cluster.config.election_timeout
+        self._call(server, ApiCallKind.VERIFY_STATE, lambda raft: raft.verify_state(timeout))
+
+    def ask(self, server: SimServer) -> None:
+        """Send an application's request to a random server."""
+        peer = self._rng.choice(list(self._cluster.servers.values()))
+        timeout = self._cluster.config.election_timeout
+        if peer.is_serving:
+            peer.raft.answer_with(bytes)
+        self._call(server, ApiCallKind.ASK, lambda raft: raft.ask(peer.id, b"question", timeout))
+
+    def administer(self, server: SimServer) -> None:
+        """Make the calls that concern only this server."""
+        threshold = self._rng.choice([1, 10])
+
+        def calls(raft: Raft) -> Any:
+            for report in (raft.status, raft.stats, raft.metrics, raft.get_configuration):
+                report()
+            raft.reload_config(replace(raft.reloadable_config(), snapshot_threshold=threshold))
+            return raft.accept_replay()
+
+        self._call(server, ApiCallKind.ACCEPT_REPLAY, calls)
+
     def campaign(self, server: SimServer) -> None:
         """Start an election."""
         self._call(server, ApiCallKind.CAMPAIGN, Raft.campaign)
@@ -105,6 +152,15 @@ class Requests:
             return
         for leader in filter(leader_term, cluster.servers.values()):
             self._call(leader, ApiCallKind.CHANGE, partial(change, id=server.id, **options))
+
+    def change_members(self, server: SimServer) -> None:
+        """Ask ``server`` to make three or four random servers the voters."""
+        servers = list(self._cluster.servers.values())
+        chosen = self._rng.sample(servers, min(self._rng.choice([3, 4]), len(servers)))
+        voters = {voter.id: voter.address for voter in chosen}
+        timeout = 5 * self._cluster.config.election_timeout
+        call = partial(Raft.change_members, voters=voters, timeout=timeout, dry_run=self._rng.random() < 0.2)
+        self._call(server, ApiCallKind.CHANGE_MEMBERS, call)
 
     def check_committed(self) -> None:
         """Raise a Violation if a command was committed twice, or although it was rejected."""

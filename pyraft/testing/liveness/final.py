@@ -35,7 +35,8 @@ _READ_TIMEOUT = 10.0  # Virtual seconds, on a healthy cluster.
 _QUIESCENCE_TIMEOUT = 10.0
 _POLL_INTERVAL = 0.02
 # Further election timeouts for recovery. Without pre-votes, servers that cannot win may spoil dozens of terms.
-_IDLE_ELECTIONS = 100
+_IDLE_ELECTIONS = 5
+_IDLE_ELECTIONS_WITHOUT_PRE_VOTE = 100
 _BARRIER_TIMEOUT = 3.0
 _MINIMAL_LIMITS: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "max_uncommitted_entries": 1}
 
@@ -85,7 +86,8 @@ class FinalChecks:
             Violation: If they do not.
         """
         cluster = self._cluster
-        timeout = _QUIESCENCE_TIMEOUT + _IDLE_ELECTIONS * cluster.config.election_timeout
+        elections = _IDLE_ELECTIONS if cluster.config.pre_vote else _IDLE_ELECTIONS_WITHOUT_PRE_VOTE
+        timeout = _QUIESCENCE_TIMEOUT + elections * cluster.config.election_timeout
         deadline, grace = cluster.now + timeout, 0.0
         while True:
             cluster.scheduler.sleep(cluster.config.heartbeat_timeout / 5)

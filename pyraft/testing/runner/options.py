@@ -10,7 +10,7 @@ from typing import Any
 
 from ...errors import ConfigError
 from ..cluster import check_compatible
-from ..faults.episodes import Episodes
+from ..faults.episodes import Episodes, OneEpisode
 from ..faults.profiles import KINDS
 from ..scenario import (
     _SCRIPTS,
@@ -22,6 +22,7 @@ from ..scenario import (
     FaultSpec,
     Scenario,
     _supports_fault,
+    _with_episodes,
     _with_script,
     draw_scenario,
     is_long,
@@ -72,6 +73,8 @@ class ScenarioOptions:
             changes["clients"] = self._clients(drawn)
         if self.faults is not None and len(self.faults) == 1 and self.faults[0] in _SCRIPTS:
             drawn = _with_script(drawn, self.faults[0], drawn.config.get("lease_reads", False))
+        elif self.faults == (OneEpisode.name,):
+            drawn = _with_episodes(drawn, 1.0, OneEpisode.name)
         elif self.faults is not None and not has_episodes:
             changes["faults"] = _faults(self.faults, seed, workload)
             check_compatible([KIND_OF[fault.kind] for fault in changes["faults"]])

@@ -188,6 +188,8 @@ class _Shrinker:
             self._try("line preemption", preempt_lines=0.0)
         if self._best.policy != "random":
             self._try("policy", policy="random", policy_parameters={})
+        for group in self._best.low_thresholds:
+            self._try("settings", low_thresholds=tuple(g for g in self._best.low_thresholds if g != group))
         if self._best.config and not self._try("settings", config={}):
             for name in list(self._best.config):
                 self._try("settings", config={n: v for n, v in self._best.config.items() if n != name})

@@ -104,6 +104,7 @@ class SimNetwork:
         self.on_receive: Callable[[str, str, AnyRequest], object] | None = None
         self.on_withheld: Callable[[str, str, Callable[[], None]], None] | None = None
         self.is_tampered_with = False
+        self._held: dict[tuple[str, str], list[Callable[[], None]]] = {}
         self._next_delay: dict[tuple[str, str], float] = {}
         self._random: random.Random = scheduler.random("network")
         self._transports: dict[str, SimTransport] = {}
@@ -162,6 +163,26 @@ class SimNetwork:
         """Delay the message that a watcher is being told about. An infinite delay loses it."""
         self._next_delay[src, dst] = seconds
 
+    def hold_back(self, src: str, dst: str) -> None:
+        """Keep the messages from ``src`` to ``dst`` until ``release`` or ``heal``. Streams stay intact."""
+        self._held.setdefault((src, dst), [])
+
+    def release(self, dst: str | None = None) -> None:
+        """Deliver the held messages to ``dst``, or to all, in order. Later ones are held back again."""
+        for link, arrivals in self._held.items():
+            if dst not in (None, link[1]):
+                continue
+            for arrive in arrivals:
+                self.scheduler.call_at(self.scheduler.time, arrive)
+            arrivals.clear()
+
+    def deliver(self, src: str, dst: str, arrive: Callable[[], None]) -> None:
+        """Call ``arrive`` for a message that has crossed its link, unless it is held back."""
+        if (src, dst) in self._held:
+            self._held[src, dst].append(arrive)
+        else:
+            arrive()
+
     def drop_large(self, src: str, max_bytes: int, dst: str | None = None) -> None:
         """Drop the messages from ``src``, to ``dst`` or to all, that exceed ``max_bytes``, as a wrong MTU does."""
         self._max_bytes[src, dst] = max_bytes
@@ -171,6 +192,8 @@ class SimNetwork:
 
     def heal(self) -> None:
         """Remove all partitions, blocks, cuts, size limits and link delays. ``conditions`` is unchanged."""
+        self.release()
+        self._held = {}
         self._group_by_address = {}
         self._one_way = []
         self._slow = {}
@@ -298,6 +321,8 @@ class SimNetwork:
         """Send a message that is not part of a stream. It may be lost, duplicated or reordered."""
         scheduler = self.scheduler
         scheduler.mix(zlib.crc32(payload))
+        if payload:  # A refusal of a connection is never held back, so that it can hasten an election.
+            arrive = partial(self.deliver, src, dst, arrive)
         if self.on_withheld is not None and self._next_delay.get((src, dst)) == inf:
             self.on_withheld(src, dst, partial(self._arrive, self._epoch, src, dst, arrive))
         copies = 1

@@ -68,6 +68,8 @@ class NetworkView(Protocol):
 
     def draw_delay(self, src: str, dst: str, size: int) -> float | None: ...
 
+    def deliver(self, src: str, dst: str, arrive: Callable[[], None]) -> None: ...
+
     def draw_reset_delay(self) -> float | None: ...
 
     def decode_cached(self, decode: Callable[[bytes], R], payload: bytes) -> R: ...
@@ -236,7 +238,8 @@ class OrderedChannel:
             self._lose()
             return
         self._due = max(self._due, scheduler.time + seconds)
-        scheduler.call_at(self._due, partial(self._arrive, receiver, work))
+        arrive = partial(self._arrive, receiver, work)
+        scheduler.call_at(self._due, partial(network.deliver, self._src, self._dst, arrive))
 
     def _arrive(self, receiver: Callable[[], SimRuntime | None], work: Callable[[], None]) -> None:
         if self.is_broken:

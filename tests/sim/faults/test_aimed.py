@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from itertools import count, islice
 from math import inf
@@ -10,8 +11,10 @@ import pytest
 
 from pyraft import ConfigError
 from pyraft.core.coordination.priority import LeaderPriority
+from pyraft.core.direct_reads import DirectReads
 from pyraft.core.forwarding.admission import Admission
 from pyraft.core.leader.forwarded import ForwardedCommands
+from pyraft.core.leader.give_way import GiveWay
 from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.roles.follower import Follower
@@ -19,7 +22,9 @@ from pyraft.core.state.events import CommandsForwarded
 from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
 from pyraft.testing.faults.aimed.triggers import Rule, Triggers
+from pyraft.testing.faults.episodes.scripts import SCRIPTS
 from pyraft.testing.runner.options import ScenarioOptions
+from pyraft.testing.sim.thresholds import LOW_THRESHOLDS, lowered
 
 
 def drawn(fault, number, **options):
@@ -42,6 +47,7 @@ def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
         ("ambush", "on-disk"),
         ("ambush", "service"),
         ("lasting fault", "core"),
+        ("one episode", "core"),
         ("errands", "core"),
         ("priorities", "core"),
         ("overload", "on-disk"),
@@ -84,6 +90,50 @@ def test_rule_lets_heartbeats_pass_while_entries_are_lost():
         assert follower.raft.leader_id == leader.id and follower.raft.last_index < leader.raft.last_index
 
 
+def test_held_responses_take_effect_only_when_they_are_released():
+    with SimCluster(2, 1) as cluster:
+        leader = cluster.leader()
+        follower = next(server for server in cluster.servers.values() if server is not leader)
+        cluster.run(0.5)
+        cluster.network.hold_back(follower.address, leader.address)
+        for release in (cluster.network.release, cluster.heal):
+            barrier = leader.raft.barrier()
+            cluster.run(0.1)
+            assert not barrier.done()
+            release()
+            barrier.result(0.001)
+
+
+def test_consecutive_seeds_take_every_script_in_turn():
+    scenarios = [draw_scenario(seed, long=0) for seed in range(150)]
+    kinds = {scenario.seed: scenario.faults[0].kind for scenario in scenarios}
+
+    assert {"ambush", "lasting fault", "errands", "priorities", "overload"} <= set(kinds.values())
+    assert len({seed % len(SCRIPTS) for seed in kinds if kinds[seed] == "one episode"}) == len(SCRIPTS)
+
+
+def test_thresholds_are_lowered_in_every_module_that_imports_them_and_then_restored():
+    def values(name):
+        modules = [module for path, module in sys.modules.items() if path.startswith("pyraft.core.")]
+        return {vars(module)[name] for module in modules if name in vars(module)}
+
+    names = {name for group in LOW_THRESHOLDS.values() for low in group.values() for name in low}
+    defaults = {name: values(name) for name in names if not name.startswith("_")}
+    with lowered(LOW_THRESHOLDS):
+        assert [name for name in defaults if max(values(name)) >= min(defaults[name])] == []
+    assert {name: values(name) for name in defaults} == defaults
+
+
+def give_way_only_once(self, voters, better=GiveWay._better_appliers):
+    return [] if self._retry_at else better(self, voters)
+
+
+def reuse_channels_that_owe_a_response(self, abort=DirectReads._abort):
+    for channel in self._channels.values():
+        channel.sent_at = None
+    return abort(self)
+
+
 def forget_forwarded_requests(self, request, add=ForwardedCommands.add):
     self._latest.clear()
     add(self, request)
@@ -108,6 +158,8 @@ def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
         (ReadIndexRounds, "fail_all", lambda *_: None, "ambush", "rest"),
         (LeadershipTransfer, "advance", lambda *_: None, "lasting fault", "I14"),
         (ForwardedCommands, "add", accept_any_term, "ambush", "I11"),
+        (GiveWay, "_better_appliers", give_way_only_once, "lasting fault", "I14"),
+        (DirectReads, "_abort", reuse_channels_that_owe_a_response, "ambush", "I13"),
         (Admission, "room", lambda *_: 100, "overload", "latency"),
         (LeaderPriority, "_is_held", lambda _: False, "priorities", "office"),
         (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency"),

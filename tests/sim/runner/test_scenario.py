@@ -95,6 +95,7 @@ def test_drawn_scenario_is_valid_and_deterministic(seed):
         ({"calm": [[5, 2]]}, "calm: to must be an integer of at least 5, got 2"),
         ({"calm": [5]}, "calm must be a list of pairs"),
         ({"fsm": 3}, "fsm must be a string such as 'module:Class', got 3"),
+        ({"low_thresholds": ["speed"]}, "low_thresholds must list only the groups checksums, "),
         ({"weather": "fine"}, "unknown field 'weather'"),
         ({"version": 99}, "scenario must be a JSON object with version 1"),
     ],

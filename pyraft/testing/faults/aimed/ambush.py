@@ -9,8 +9,10 @@ from random import Random
 from typing import TypeVar
 
 from ...cluster import SimCluster, SimServer
+from ...liveness.lasting import SLOW_FAULTS, inject
 from ..network import links_between
 from ..process import MAX_DRIFT
+from ..restore import draw_state, restore
 from ..targeted import _others
 from .base import AimedFault
 from .triggers import MESSAGE_KINDS, Rule, Triggers
@@ -54,9 +56,24 @@ class Ambush(AimedFault):
         self._changes_members = self._opening != self._wipe and rng.random() < 0.3
         if self._changes_members:
             self._baits.append((requests.change, _LOG))
+            self._baits.append((requests.change_members, ("ask", *_LOG)))
+        operations = [
+            (requests.barrier, _LOG),
+            (requests.snapshot, ("snapshot",)),
+            (requests.backup, ("snapshot",)),
+            (requests.verify_state, ("ask", "ask", "entries")),
+            (requests.campaign, ("pre-vote", "vote")),
+        ]
+        if cluster.clients:  # In the service workload, the gateway owns these requests.
+            operations.append((requests.ask, ("ask",)))
+        self._baits += self._some(operations, 0, 2)
+        # A restore that fails costs a disk.
+        if self._opening is None and not self._changes_members and rng.random() < 0.3:
+            self._baits.append((self._restore, ("snapshot",)))
         blows = [self._cut, self._filter, self._starve_log, self._overtake, self._restart, self._stall]
         blows += [self._depose, self._depose, self._transfer, self._reelect, self._refuse, self._reset]
-        self._blows = self._some(blows, 2, 5)
+        blows += [self._fail_disk, requests.administer]
+        self._blows = self._some(blows, 2, 6)
         cluster.network.conditions.reset_probability = rng.choice([0.7, 1.0, 1.0])
         cluster.scheduler.spawn("fault-witness", self._witness)
 
@@ -76,11 +93,15 @@ class Ambush(AimedFault):
         self._is_striking = cluster.network.is_tampered_with = True
         # The service workload has no such clients, and only its applications can write.
         cluster.clients_wait = rng.random() < 0.5 and bool(cluster.clients)
-        if (roll := rng.random()) < 0.4:
+        if rng.random() < 0.2:
+            inject(cluster, rng.choice(SLOW_FAULTS), rng.choice(_others(cluster)), self._timeout / 5)
+        if (roll := rng.random()) < 0.3:
             self._pass_by(victim)
-        elif roll < 0.55:
+        elif roll < 0.5:
+            self._hold_back(victim)
+        elif roll < 0.62:
             self._outrun(victim)
-        elif roll < 0.8:
+        elif roll < 0.82:
             for _ in range(3):
                 self._force_retry(rng.choice(_others(cluster, self._leader()) or [victim]))
         else:
@@ -121,7 +142,7 @@ class Ambush(AimedFault):
         delay = self._delay() if rng.random() < 0.75 else 0.0
         # Only the messages that go to every peer are sure to recur.
         skips = rng.randrange(3) if rng.random() < (0.5 if kind in ("heartbeat", *_LOG) else 0.1) else 0
-        ids = self._triggers.wait((kind, stage), skips, delay, timeout)
+        ids = self._triggers.wait([kind], stage, skips, delay, timeout)
         return [self._cluster.servers[id] for id in ids]
 
     def _pass_by(self, server: SimServer) -> None:
@@ -152,6 +173,38 @@ class Ambush(AimedFault):
         if rng.random() < 0.2:
             self._deal(involved)
 
+    def _hold_back(self, server: SimServer) -> None:
+        """Hold the responses to a request back until they are stale and a later request is waiting for its own."""
+        cluster, rng, requests = self._cluster, self._rng, self._requests
+        server = rng.choice([server, self._leader()])
+        read = requests.read, ("heartbeat" if server is self._leader() else "read",)
+        bait, kinds = rng.choice([read, rng.choice(self._baits)])
+        bait(server)
+        ids = self._triggers.wait([rng.choice(kinds)], "answered", 0, 0.0, self._timeout / 2)
+        if not ids:
+            return
+        responder, caller = (cluster.servers[id] for id in ids)
+        sources = _others(cluster, caller)
+        if rng.random() < 0.25:  # The caller can take part in later terms without the responder.
+            sources, change = [responder], rng.choice([self._depose, self._reelect])
+        elif caller is self._leader():
+            change = self._silence
+        else:
+            change = rng.choice([requests.write, requests.write, self._transfer])
+        cluster.scheduler.record("hold back", [source.id for source in sources], caller.id)
+        for source in sources:
+            cluster.network.hold_back(source.address, caller.address)
+        if rng.random() < 0.85:  # The round is given up, and the next one may go to other peers.
+            cluster.scheduler.sleep(1.2 * _ROUND_TRIPS)
+            bait(server)
+        cluster.scheduler.sleep(rng.choice([0.003, 1.2 * _ROUND_TRIPS]))
+        change(self._leader())
+        for _ in range(2):
+            cluster.scheduler.sleep(rng.choice([0.003, _ROUND_TRIPS / 2]))
+            bait(server)
+            cluster.scheduler.sleep(rng.choice([0.0001, 0.002]))
+            cluster.network.release(caller.address)
+
     def _force_retry(self, server: SimServer) -> None:
         """Withhold a request or its response, and break the connection before or after a change of the leader.
 
@@ -162,7 +215,7 @@ class Ambush(AimedFault):
         if rng.random() < 0.2:  # The request and its retry then wait side by side.
             self._hold(leader, "-main")
         bait(server)
-        self._triggers.wait((rng.choice(kinds), rng.choice(["sent", "answered"])), 0, inf, 2 * _ROUND_TRIPS)
+        self._triggers.wait([rng.choice(kinds)], rng.choice(["sent", "answered"]), 0, inf, 2 * _ROUND_TRIPS)
         changes = rng.choice([[], [self._restart], [self._transfer], [self._reelect]])
         steps = [partial(change, leader) for change in changes]
         steps += [
@@ -173,7 +226,7 @@ class Ambush(AimedFault):
             cluster.scheduler.sleep(rng.choice([0.0, 0.003, _ROUND_TRIPS / 2]))
             step()
         # A probe precedes the retry of a forwarded command.
-        if rng.random() < 0.2 and self._triggers.wait(("other", "answered"), 0, 0.0, 2 * _ROUND_TRIPS):
+        if rng.random() < 0.2 and self._triggers.wait(["other"], "answered", 0, 0.0, 2 * _ROUND_TRIPS):
             cluster.crash(leader, power_loss=True)
         cluster.scheduler.sleep(2 * _ROUND_TRIPS)
         self._heal()
@@ -192,7 +245,7 @@ class Ambush(AimedFault):
             ]
         )
         bait(server)
-        self._triggers.wait((kind, "received"), 0, 0.0, self._timeout)
+        self._triggers.wait([kind], "received", 0, 0.0, self._timeout)
         cluster.scheduler.sleep(rng.random() * 0.001)
         self._hold(server, rng.choice(threads), spares_new=True)
         cluster.scheduler.sleep(_ROUND_TRIPS / 2)
@@ -256,6 +309,21 @@ class Ambush(AimedFault):
                 if self._is_striking and cluster.checker.committed[-1].term < cluster.checker.last_term:
                     self._requests.read(rng.choice([leader, leader, rng.choice(_others(cluster))]))
                     cluster.scheduler.sleep(rng.uniform(0.001, 0.004))
+
+    def _restore(self, server: SimServer) -> None:
+        """Start a user restore on the leader."""
+        cluster, leader = self._cluster, self._leader()
+        state = draw_state(cluster, leader, self._rng, f"restored.{len(cluster.askers)}")
+        if state is not None:
+            work = partial(
+                restore,
+                cluster,
+                leader,
+                state,
+                unless=lambda: not cluster.checker.can_lose_disk(),
+                as_backup=self._rng.random() < 0.5,
+            )
+            cluster.askers.append(cluster.scheduler.spawn("fault-restore", work))
 
     # -- openings, which precede the first injection --
 
@@ -331,6 +399,13 @@ class Ambush(AimedFault):
         if rng.random() < 0.7:
             cluster.revive(server)
 
+    def _fail_disk(self, server: SimServer) -> None:
+        """Fill the server's disk, or make its commits fail with an unknown outcome."""
+        if self._rng.random() < 0.5:
+            server.disk.is_full = True
+        else:
+            server.disk.conditions.io_error = 1.0
+
     def _stall(self, server: SimServer) -> None:
         """Stall the server's process, disk or state machine, or one kind of its threads."""
         match self._rng.randrange(6):
@@ -385,6 +460,12 @@ class Ambush(AimedFault):
 
     def _depose(self, server: SimServer) -> None:
         self._change_leader(self._unseat, server, 2.5 * self._timeout)
+
+    def _silence(self, leader: SimServer) -> None:
+        """Depose the leader by holding its messages back. A loss would break the streams that owe it a response."""
+        for other in _others(self._cluster, leader):
+            self._cluster.network.hold_back(leader.address, other.address)
+        self._change_leader(self._refuse, leader, 2.5 * self._timeout)
 
     def _transfer(self, server: SimServer) -> None:
         self._change_leader(

@@ -73,4 +73,6 @@ class AimedFault(Fault):
             cluster.thaw(server)
             server.fsm_delay = server.restore_delay = server.disk.slow_by = 0.0
             server.disk.at_point = None
+            server.disk.is_full = False
+            server.disk.conditions.io_error = 0.0
         cluster.revive_all()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 
 from ...cluster import SimServer
@@ -15,14 +16,18 @@ from ...liveness.lasting import (
 )
 from ...sim.violation import Violation
 from ...sim_kv import kv_inside
+from ..network import links_between
 from ..targeted import _others
 from .base import AimedFault
+from .triggers import Rule, Triggers
 
 _HUNG_MAIN = "a hung main thread"
 _BACKLOG = "a slow state machine with a backlog"
 _BACKLOG_COMMANDS = 20
 _NARROW = "loss of large messages to the other followers"
-_TWIST_ELECTIONS = {"priority": 2, "restart": inf, "transfer": inf}  # The new leaders that each may add.
+_SETBACK = "setback in the recovery"
+# The new leaders that each twist may add.
+_TWIST_ELECTIONS = {"priority": 2, "restart": inf, "transfer": inf, _SETBACK: inf}
 _NETWORK_FAULTS = (LastingFault.SLOW_LINKS, LastingFault.LARGE_MESSAGES_LOST)
 _WRITE_INTERVAL = 2.0  # virtual seconds; long enough for a slow disk or state machine to keep up
 
@@ -30,7 +35,8 @@ _WRITE_INTERVAL = 2.0  # virtual seconds; long enough for a slow disk or state m
 class Lasting(AimedFault):
     """The leader, some followers or all members have one fault.
 
-    Some runs add a priority, a restart or a transfer, or move the fault on to the leader's successor.
+    Some runs add a priority, a restart or a transfer, or move the fault on to the leader's successor. Others
+    make the first attempt to replace the leader fail.
     """
 
     name = "lasting fault"
@@ -44,7 +50,9 @@ class Lasting(AimedFault):
         victims = rng.choice([*[[leader]] * 5, minority, *[followers, [leader, *followers]] * 2])
         fault = rng.choice([*LastingFault, LastingFault.LARGE_MESSAGES_LOST, _HUNG_MAIN, _BACKLOG, _BACKLOG])
         twist = ""
-        if len(victims) <= len(minority):
+        if victims == [leader] and fault is not LastingFault.SLOW_LINKS and rng.random() < 0.5:
+            twist = _SETBACK
+        elif len(victims) <= len(minority):
             twist = rng.choice(["successor", "successor", "priority", "restart", "transfer", "transfer"])
         elif victims == followers and rng.random() < 0.6:
             # Commits are overdue and some probes are lost, but no other leader could do better.
@@ -91,6 +99,11 @@ class Lasting(AimedFault):
         reacts_late = fault in (LastingFault.HUNG_FSM, _BACKLOG) or 1 < elections < inf
         min_seconds = inf if rng.random() < 0.1 else patience * (0.75 if reacts_late else 0.25)
         self._start(fault, victims, leader)
+        self._set_back_until = 0.0
+        if twist == _SETBACK:
+            cluster.scheduler.spawn(
+                "fault-setback", partial(self._set_back, healthy, min(min_seconds, patience))
+            )
         while cluster.now < end:
             if isinstance(fault, LastingFault):
                 for server in victims:  # A hang lasts until the end, whenever it begins.
@@ -111,6 +124,7 @@ class Lasting(AimedFault):
                 rng.choice(healthy) if forwards else cluster.current_leader() or leader, forwards, 1
             )
             cluster.scheduler.sleep(_WRITE_INTERVAL)
+            since = max(since, self._set_back_until)
             if len(leaders) > max_leaders:
                 raise Violation("office", f"{situation}, more than {elections} new leaders were elected")
             if must_progress and cluster.now - max(since, requests.served_at) > patience + _WRITE_INTERVAL:
@@ -120,6 +134,28 @@ class Lasting(AimedFault):
                 for server in victims if fault in (LastingFault.HUNG_DISK, LastingFault.HUNG_FSM) else ():
                     cluster.crash(server)  # Nothing else ends the hang early.
                 return
+
+    def _set_back(self, healthy: list[SimServer], timeout: float) -> None:
+        """Lose the first message that would replace the leader, and then more of them or a healthy member."""
+        cluster, rng, triggers = self._cluster, self._rng, Triggers(self._cluster)
+        kinds = rng.choice([("timeout now", "pre-vote"), ("timeout now", "vote"), ("vote",)])
+        involved = triggers.wait(kinds, "sent", 0, inf, timeout)
+        if not involved:
+            return
+        self._set_back_until = cluster.now + 2 * self._timeout
+        successor = next(cluster.servers[id] for id in involved if cluster.servers[id] in healthy)
+        if rng.random() < 0.6:
+            triggers.rules.append(
+                Rule(links_between(cluster, _others(cluster), _others(cluster)), kinds, inf)
+            )
+            cluster.network.is_tampered_with = True
+            cluster.scheduler.sleep(2 * self._timeout)
+            cluster.network.is_tampered_with = False
+            triggers.clear()
+        elif len(healthy) - 1 > len(cluster.servers) / 2:
+            cluster.crash(successor, power_loss=True)
+        else:
+            cluster.restart(successor)
 
     def _start(self, fault: str, victims: list[SimServer], leader: SimServer) -> None:
         """Inject the faults that need no renewal."""

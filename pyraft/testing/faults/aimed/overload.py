@@ -1,4 +1,4 @@
-"""Forwarded commands that arrive at about the rate that the state machines can apply, or much faster."""
+"""Forwarded commands that arrive much faster than the state machines can apply them."""
 
 from __future__ import annotations
 
@@ -21,13 +21,25 @@ class Overload(AimedFault):
     name = "overload"
 
     def _inject(self, leader: SimServer) -> None:
-        cluster, rng, requests = self._cluster, self._rng, self._requests
+        cluster, rng = self._cluster, self._rng
         if kv_inside(leader.fsm) is None:
             return
-        cluster.clients_wait, term = True, cluster.checker.last_term
+        term = cluster.checker.last_term
         for server in cluster.servers.values():
             server.fsm_delay = _COMMAND_SECONDS
-        senders, load = rng.choices(_others(cluster), k=2), rng.choice([0.8, 2.0, 2.0, 3.0])
+        senders = rng.choices(_others(cluster), k=2)
+        self._check_load(leader, senders, rng.choice([2.0, 3.0, 5.0]))
+        if rng.random() < 0.3:  # Below the capacity, no command may fail.
+            self._check_load(self._settle(), senders, 0.8)
+        self._check_share(self._settle(), senders[0])
+        if cluster.checker.last_term > term:
+            raise Violation("office", f"{leader.id} was replaced, although all members are equally slow")
+
+    def _check_load(self, leader: SimServer, senders: list[SimServer], load: float) -> None:
+        """Forward commands at ``load`` times the capacity, and check how many succeed."""
+        cluster, rng, requests = self._cluster, self._rng, self._requests
+        cluster.clients_wait = True
+        requests.errors.clear()
         capacity = _LOAD_SECONDS / _COMMAND_SECONDS
         for _ in range(round(load * capacity)):
             requests.timeouts = [None if rng.random() < 0.05 else _TIMEOUT]
@@ -46,9 +58,6 @@ class Overload(AimedFault):
                 f"at {load:g} times the capacity of {capacity:g} commands, {succeeded} succeeded and {unknown} "
                 "timed out in the log",
             )
-        self._check_share(self._settle(), senders[0])
-        if cluster.checker.last_term > term:
-            raise Violation("office", f"{leader.id} was replaced, although all members are equally slow")
 
     def _check_share(self, leader: SimServer, sender: SimServer) -> None:
         """Check that a forwarded command enters the log, although plain commands keep the backlog high."""

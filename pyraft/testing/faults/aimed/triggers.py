@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import NamedTuple
 
@@ -56,7 +56,7 @@ class Triggers:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self.rules: list[Rule] = []
-        self._awaited: tuple[str, str] | None = None
+        self._awaited: list[tuple[str, str]] = []
         self._skips = 0
         self._delay = 0.0
         self._parties: list[str] = []
@@ -70,8 +70,8 @@ class Triggers:
             _kind(request), "received", src, dst
         )
 
-    def wait(self, event: tuple[str, str], skips: int, delay: float, timeout: float) -> list[str]:
-        """Wait for an event, and return the IDs of the servers involved, or none after the timeout.
+    def wait(self, kinds: Iterable[str], stage: str, skips: int, delay: float, timeout: float) -> list[str]:
+        """Wait for one of ``kinds`` to reach ``stage``. Return the servers' IDs, or none after the timeout.
 
         Args:
             skips: How many occurrences to ignore first.
@@ -80,10 +80,11 @@ class Triggers:
         for server in self._cluster.servers.values():
             if self not in server.disk.watchers:
                 server.disk.watchers.append(self)
-        self._awaited, self._skips, self._delay, self._parties = event, skips, delay, []
+        self._awaited = [(kind, stage) for kind in kinds]
+        self._skips, self._delay, self._parties = skips, delay, []
         self._fired = SimSignal(self._cluster.world)
         self._fired.wait(timeout)
-        self._awaited = None
+        self._awaited = []
         return self._parties
 
     def release(self, probability: Callable[[_Straggler], float]) -> None:
@@ -139,12 +140,12 @@ class Triggers:
         self._cluster.network.delay_next(src, dst, seconds)
 
     def _fire(self, kind: str, stage: str, *parties: str) -> bool:
-        if (kind, stage) != self._awaited:
+        if (kind, stage) not in self._awaited:
             return False
         self._skips -= 1
         if self._skips >= 0:
             return False
-        self._awaited, self._parties = None, [party.partition(":")[0] for party in parties]
+        self._awaited, self._parties = [], [party.partition(":")[0] for party in parties]
         self._cluster.scheduler.record("trigger", kind, stage, self._parties, self._delay)
         self._fired.set_without_switch()
         return True

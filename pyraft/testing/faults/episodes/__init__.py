@@ -15,7 +15,7 @@ import random
 from typing import TYPE_CHECKING
 
 from ..base import Fault
-from .scripts import run_random_script
+from .scripts import SCRIPTS, Script, run_random_script
 from .stage import Stage
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ class Episodes(Fault):
     name = "episodes"
     goes_alone = True
     _running_in: SimCluster | None = None
+    _script: Script | None = None
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._stage = Stage(cluster)
@@ -35,7 +36,7 @@ class Episodes(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         self._running_in = cluster
         cluster.checker.timing.is_strict = cluster.scheduler.lines is None
-        run_random_script(self._stage, rng)
+        run_random_script(self._stage, rng, self._script)
         self._stage.bring_all_back()
         self._stage.checks.check_leader(self._stage.healthy, require_leader=True)
         self._stage.checks.check_quiescence(self._stage.healthy)
@@ -49,3 +50,13 @@ class Episodes(Fault):
         """Wait for the current episode to finish. Aborting it could hide a server that hangs."""
         if self._running_in is cluster:
             cluster.scheduler.wait_until(lambda: self._running_in is None)
+
+
+class OneEpisode(Episodes):
+    """Repeats one script. Consecutive seeds take the scripts in turn, so that a few seeds run them all."""
+
+    name = "one episode"
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        super().begin(cluster, rng)
+        self._script = list(SCRIPTS)[cluster.seed % len(SCRIPTS)]

@@ -365,16 +365,19 @@ BOOTSTRAP_SCRIPTS = [bootstrap, arrival]
 """Scripts that require a brand-new cluster."""
 
 
-def run_random_script(stage: Stage, rng: Random) -> None:
-    """Run a random script once there is a leader, or possibly a bootstrap script if the cluster is still new."""
+def run_random_script(stage: Stage, rng: Random, script: Script | None = None) -> None:
+    """Run ``script`` or a random one once there is a leader. A new cluster may get a bootstrap script first."""
     cluster = stage.cluster
     is_new = all(cluster.checker.seen(id).hard_state.term <= 1 for id in cluster.servers)
     if is_new and len(cluster.strikes) <= 1 and rng.random() < 0.5:
         initial = rng.choice(BOOTSTRAP_SCRIPTS)
         cluster.scheduler.record("episode", initial.__name__)
         initial(stage, rng)
-        return
-    script = rng.choices(list(SCRIPTS), list(SCRIPTS.values()))[0]
+        if script is None:
+            return
+        stage.bring_all_back()
+        stage.checks.check_all_caught_up(cluster.servers.values())
+    script = script or rng.choices(list(SCRIPTS), list(SCRIPTS.values()))[0]
     leader = stage.checks.check_leader(stage.healthy)
     if leader is not None:
         cluster.scheduler.record("episode", script.__name__.replace("_", " "), leader.id)
