@@ -108,6 +108,7 @@ class CarelessCluster(ServiceCluster):
         id = len(self._orders) + 1
         data, uses, price = draw_call(rng, code, id)
         order = Order("", data, self.now, id=id, code=code, uses=uses, price=price, route=route)
+        order.is_ahead = code is self._release.new and not self._installed
         order.error = OutcomeUnknownError("the caller has crashed")
         self._orders.append(order)
         self.records.writes.append(order)

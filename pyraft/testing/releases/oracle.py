@@ -24,6 +24,7 @@ class Order(Write):
     uses: set[str | int]
     price: int
     route: str
+    is_ahead: bool = False  # Whether the call was made before any server had been given its code.
 
 
 class Reading(NamedTuple):
@@ -113,7 +114,8 @@ class Release(NamedTuple):
         if self.changes_results:
             return {"OperationalError"}
         if order.uses <= old.features & new.features and new.compatible_with == 1:
-            return set()
+            # Callers send every default, and only a member with their code can tell that it is one.
+            return {TOO_EARLY} if order.is_ahead and len(new.parameters) > len(old.parameters) else set()
         if not new.previous and (self.is_misfit or self.is_rolled_back):
             return {TOO_EARLY, TOO_LATE}
         return {TOO_EARLY if order.code is new else TOO_LATE}
