@@ -52,6 +52,7 @@ from .faults.profiles import (
     draw_lease_faults,
     draw_standalone_faults,
 )
+from .harness.thresholds import LOW_THRESHOLDS, lowered
 from .harness.trace import Recorder
 from .releases.careless import CarelessCluster
 from .releases.cluster import ReleaseCluster
@@ -64,7 +65,6 @@ from .service.limits import TightLimits
 from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
-from .sim.thresholds import LOW_THRESHOLDS, lowered
 from .sim.violation import Violation
 from .sim_kv import KvFsm, on_disk_with_sessions
 

@@ -23,8 +23,8 @@ from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
 from pyraft.testing.faults.aimed.triggers import Rule, Triggers
 from pyraft.testing.faults.episodes.scripts import SCRIPTS
+from pyraft.testing.harness.thresholds import LOW_THRESHOLDS, lowered
 from pyraft.testing.runner.options import ScenarioOptions
-from pyraft.testing.sim.thresholds import LOW_THRESHOLDS, lowered
 
 
 def drawn(fault, number, **options):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Sequence
 from functools import partial
 from math import inf
 from random import Random
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ...cluster import SimCluster, SimServer
 from ...liveness.lasting import SLOW_FAULTS, inject
@@ -185,6 +185,7 @@ class Ambush(AimedFault):
             return
         responder, caller = (cluster.servers[id] for id in ids)
         sources = _others(cluster, caller)
+        change: Callable[[SimServer], None]
         if rng.random() < 0.25:  # The caller can take part in later terms without the responder.
             sources, change = [responder], rng.choice([self._depose, self._reelect])
         elif caller is self._leader():
@@ -315,7 +316,7 @@ class Ambush(AimedFault):
         cluster, leader = self._cluster, self._leader()
         state = draw_state(cluster, leader, self._rng, f"restored.{len(cluster.askers)}")
         if state is not None:
-            work = partial(
+            work: Callable[[], Any] = partial(
                 restore,
                 cluster,
                 leader,
