@@ -16,22 +16,28 @@ from pathlib import Path
 
 PAUSE_SECONDS = 0.6
 SECONDS_BETWEEN_PAUSES = (2.0, 6.0)
+MAX_STOP_SECONDS = 0.02  # A process that waits for the disk stops late, which must not prolong the pause.
 
 
-def statuses():
-    """Return the fields of each process's status, by process ID."""
-    found = {}
-    for name in filter(str.isdigit, os.listdir("/proc")):
+def stat(pid):
+    """Return the state of a process and the ID of its parent."""
+    with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+        state, parent, _ = file.read().rpartition(b")")[2].split(None, 2)
+    return state, int(parent)
+
+
+def children(parents):
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError):
-            lines = Path("/proc", name, "status").read_text().splitlines()
-            found[int(name)] = {
-                key: value.strip() for key, _, value in (line.partition(":") for line in lines)
-            }
-    return found
+            if stat(pid)[1] in parents:
+                yield pid
 
 
-def is_stopped(status):
-    return status["State"][0] in "Tt" or int(status["ShdPnd"], 16) >> (signal.SIGSTOP - 1) & 1
+def is_running(pid):
+    with suppress(OSError):
+        pending = Path(f"/proc/{pid}/status").read_bytes().partition(b"ShdPnd:")[2].split()[0]
+        return not int(pending, 16) >> (signal.SIGSTOP - 1) & 1 and stat(pid)[0] not in b"Tt"
+    return False
 
 
 def send(pid, number):
@@ -39,22 +45,33 @@ def send(pid, number):
         os.kill(pid, number)
 
 
+def wait_until_stopped(pids):
+    """Wait for SIGSTOP to take effect. Until then, a process can start, stop or resume a child."""
+    deadline = time.monotonic() + MAX_STOP_SECONDS
+    for pid in pids:
+        with suppress(OSError):
+            while stat(pid)[0] not in b"TtZ" and time.monotonic() < deadline:
+                time.sleep(0.001)
+
+
 def pause(root):
     """Pause a process tree. Parents stop first and resume last, so that they never see a stopped child."""
     with ExitStack() as resumptions:
-        level = {root: statuses()[root]}
+        level = {root}
         while level:
-            for pid, status in level.items():
-                if not is_stopped(status):  # A process that a test has stopped must stay stopped.
-                    resumptions.callback(send, pid, signal.SIGCONT)
-                    send(pid, signal.SIGSTOP)
-            level = {pid: status for pid, status in statuses().items() if int(status["PPid"]) in level}
+            for pid in filter(is_running, level):  # A process that a test has stopped must stay stopped.
+                resumptions.callback(send, pid, signal.SIGCONT)
+                send(pid, signal.SIGSTOP)
+            wait_until_stopped(level)
+            level = set(children(level))
         time.sleep(PAUSE_SECONDS)
 
 
 def main(seed, *command):
     rng = random.Random(seed)
     with subprocess.Popen(command) as process:
+        # Dying during a pause would leave the processes stopped.
+        signal.signal(signal.SIGTERM, lambda *_: process.terminate())
         while True:
             try:
                 return process.wait(rng.uniform(*SECONDS_BETWEEN_PAUSES))
