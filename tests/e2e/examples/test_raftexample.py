@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -12,14 +13,24 @@ from http.client import HTTPConnection, HTTPException
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
 
 EXAMPLE = PROJECT / "examples" / "raftexample"
 README = (EXAMPLE / "README.md").read_text()
 ALL_BYTES = bytes(range(256))
-SNAPSHOTS_SOON = "import raftexample; raftexample.SNAPSHOT_ENTRIES = 3; raftexample.main()"
+PROGRAM = f"""
+import functools, logging, member
+logging.basicConfig(level=logging.INFO)
+member.TIMEOUT = {WAIT_TIMEOUT / 2}
+import raftexample
+raftexample.Config = functools.partial(
+    raftexample.Config, heartbeat_timeout={STABLE_TIMEOUT}, election_timeout={STABLE_TIMEOUT}
+)
+raftexample.SNAPSHOT_ENTRIES = 3
+raftexample.main()
+"""
 
 
 class Cluster:
@@ -35,7 +46,7 @@ class Cluster:
         urls = ",".join(f"http://127.0.0.1:{port}" for port in self.raft[:count])
         flags = ["--id", str(id), "--cluster", urls, "--port", str(self.http[id - 1]), *extra]
         self.running[id] = subprocess.Popen(
-            [sys.executable, "-c", SNAPSHOTS_SOON, *flags],
+            [sys.executable, "-c", PROGRAM, *flags],
             cwd=self.folder,
             env={**os.environ, "PYTHONPATH": os.pathsep.join([str(PROJECT), str(EXAMPLE)])},
             stdout=subprocess.PIPE,
@@ -60,6 +71,24 @@ class Cluster:
         self.kill(id)
         eventually(all_serve, "the other members have a leader")
 
+    def put_during_election(self, value):
+        """Kill all members but 1, send it a PUT while it campaigns, restart member 2, and return the response."""
+
+        def elections():
+            return (self.folder / "1.log").read_text().count("starting an election")
+
+        for id in self.running:
+            assert self.send(id, "GET", "/my-key")[0] == 200  # A new member votes only once it has caught up.
+        before = elections()
+        for id in self.running.keys() - {1}:
+            self.running[id].send_signal(
+                signal.SIGSTOP
+            )  # It must not vote while another one is being killed.
+        for id in self.running.keys() - {1}:
+            self.kill(id)
+        eventually(lambda: elections() > before, "member 1 has no leader")
+        return self.send(1, "PUT", "/my-key", value, meanwhile=lambda: self.start(2))
+
     def stop(self):
         """Terminate all members and return their exit codes and their combined standard error."""
         for process in self.running.values():
@@ -80,11 +109,12 @@ class Cluster:
         assert done.returncode == 0, f"{line}: {done.stderr}"
         return done.stdout
 
-    def send(self, id, method, path, body=None):
+    def send(self, id, method, path, body=None, meanwhile=lambda: None):
         """Send one HTTP request and return the status and the body."""
         connection = HTTPConnection("127.0.0.1", self.http[id - 1], timeout=WAIT_TIMEOUT)
         try:
             connection.request(method, path, body)
+            meanwhile()
             response = connection.getresponse()
             return response.status, response.read()
         finally:
@@ -135,8 +165,10 @@ def test_readme_walkthrough(cluster):
 
     for id in list(cluster.running):
         cluster.kill(id)
-    for id in (1, 2):  # a quorum of the three members
-        cluster.start(id)
+    cluster.start(1)
+    assert cluster.running[1].stdout.readline().startswith("member 1 serves")
+    # The PUT waits for an election, which needs two of the three members.
+    assert cluster.send(1, "PUT", "/my-key", b"baz", meanwhile=lambda: cluster.start(2)) == (204, b"")
     eventually(lambda: cluster.has(1, "/bytes", ALL_BYTES), "the data is recovered from disk")
     codes, stderr = cluster.stop()
     assert (codes, "Traceback" in stderr) == ([0, 0], False), stderr
@@ -149,8 +181,7 @@ def test_leader_can_be_removed(cluster):
     for id in (1, 2, 3):
         assert cluster.running[id].stdout.readline().startswith(f"member {id} serves")
     assert cluster.send(1, "PUT", "/my-key", b"hi")[0] == 204
-    cluster.fail_over(3, b"hi")
-    assert cluster.send(1, "PUT", "/my-key", b"hello")[0] == 204  # the leader is now 1 or 2
+    assert cluster.put_during_election(b"hello") == (204, b"")  # the leader is now 1 or 2
     cluster.start(3)
     eventually(lambda: cluster.has(3, "/my-key", b"hello"), "member 3 catches up")
 
