@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from pyraft import Config, NotLeaderError, Raft
+from pyraft import Config, Raft
 from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
 from pyraft.core.state.node_state import load_hard_state
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.released.make_data import IDS, Ledger
+from tests.support.clusters import config, settle
 
 ARCHIVES = sorted((Path(__file__).parent / "data").glob("*.tar.xz"))
 BALLOT_OF_TERM_9 = "010000000000000009000000000000000000000000000000000000"
@@ -81,7 +82,9 @@ def cluster_holds(folder, commands, then):
     network, ledgers = InmemNetwork(), {id: Ledger() for id in IDS}
     with ExitStack() as open_servers:
         rafts = {id: open_servers.enter_context(opened(folder, id, ledgers[id], network)) for id in IDS}
-        index = write(rafts, then)
+        written = settle(rafts.values()).apply(then)
+        written.result(30)
+        index = written.index
         for id, raft in rafts.items():
             raft.wait_applied(index, 30)
             assert ledgers[id].commands == [*commands, then.hex() + ":"]
@@ -92,20 +95,7 @@ def cluster_holds(folder, commands, then):
 def opened(folder, id, ledger, network):
     members = FileSnapshotStore(folder / id).list()[0].configuration
     transport = InmemTransport(network, members.find(id).address)
-    config = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
-    return Raft.open(folder / id, id=id, fsm=ledger, transport=transport, config=config)
-
-
-def write(rafts, command):
-    """Apply ``command`` on the current leader and return its index."""
-    while True:
-        leader = rafts["n1"].wait_for_leader(30).id
-        try:
-            future = rafts[leader].apply(command)
-            future.result(30)
-            return future.index
-        except NotLeaderError:
-            continue
+    return Raft.open(folder / id, id=id, fsm=ledger, transport=transport, config=config())
 
 
 @pytest.mark.parametrize(

@@ -11,15 +11,32 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clusters import STABLE_TIMEOUT
+
 HERE = Path(__file__).parent
 PROGRAMS = sorted((HERE / "programs").glob("*.py"))
 RELEASED = json.loads((HERE / "signatures.json").read_text())
+# These programs rely on their leader, with timeouts that a stall exceeds. Their own values are still validated.
+HASTY_PROGRAMS = ("cluster", "own_parts")
+WITH_STABLE_TIMERS = f"""
+import runpy, sys
+from pyraft import Config
+
+def stretch(self, *arguments, initialize=Config.__init__, **settings):
+    initialize(self, *arguments, **settings)
+    settings.update(heartbeat_timeout={STABLE_TIMEOUT}, election_timeout={STABLE_TIMEOUT})
+    initialize(self, *arguments, **settings)
+
+Config.__init__ = stretch
+runpy.run_path(sys.argv[1], run_name="__main__")
+"""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS, ids=[path.stem for path in PROGRAMS])
 def test_the_program_runs(program, tmp_path):
-    run(tmp_path, str(program))
+    launcher = ["-c", WITH_STABLE_TIMERS] if program.stem in HASTY_PROGRAMS else []
+    run(tmp_path, *launcher, str(program))
 
 
 @pytest.mark.slow

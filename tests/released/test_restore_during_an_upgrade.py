@@ -14,7 +14,7 @@ from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
 from tests.support.releases import code_of
-from tests.support.serve_processes import Process, is_ready
+from tests.support.serve_processes import Process, settled
 
 
 @pytest.mark.slow
@@ -40,10 +40,7 @@ def test_an_old_leader_enforces_the_delay_and_all_members_agree(tmp_path):
             .rpartition(b"crc64")[0]
         )
 
-    try:
-        for server in servers:
-            server.start()
-        eventually(lambda: all(map(is_ready, servers)), "the cluster is ready")
+    with settled(servers):
         lead(IDS[0])
         with Client(addresses, ttl=5) as first, Client(addresses, ttl=600, timeout=WAIT_TIMEOUT) as second:
             first.put("owner", b"first", bound=True).result()
@@ -58,6 +55,3 @@ def test_an_old_leader_enforces_the_delay_and_all_members_agree(tmp_path):
                 eventually(lambda: second.get("owner").result() is None, "the ephemeral key expires")
                 states = [state_of(server) for server in servers]
                 assert b"payroll" in states[0] and len(set(states)) == 1
-    finally:
-        for server in servers:
-            server.kill()

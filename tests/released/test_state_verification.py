@@ -12,7 +12,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
 from tests.support.releases import code_of
-from tests.support.serve_processes import Process, is_ready
+from tests.support.serve_processes import Process, is_ready, settled
 
 IDS = ("n1", "n2", "n3")
 
@@ -35,10 +35,7 @@ def test_a_released_member_is_unchecked_until_it_is_upgraded(tmp_path, capsys, r
         assert code == 0, output
         return json.loads(output.out)
 
-    for server in servers:
-        server.start()
-    try:
-        eventually(lambda: all(map(is_ready, servers)), "the cluster is ready")
+    with settled(servers):
         eventually(lambda: run("members", "lead", "n3")[0] == 0, "the old member leads")
         with Client([new.clients], timeout=WAIT_TIMEOUT) as client:
             client.put("colour", b"red").result()
@@ -61,9 +58,6 @@ def test_a_released_member_is_unchecked_until_it_is_upgraded(tmp_path, capsys, r
         old.start()
         eventually(lambda: is_ready(old), "the upgraded member is ready")
         eventually(lambda: sorted(verify()["digests"]) == list(IDS), "all members are compared")
-    finally:
-        for server in servers:
-            server.kill()
 
 
 SQL_APPLICATION = """

@@ -7,13 +7,16 @@ from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
 
 from pyraft.server import Server
-from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually, settle
 from tests.support.ports import free_ports
+
+SHORT_TIMEOUT = 1.2
+"""Seconds for a timeout that a test lets expire, but only after an exchange that a stall may delay."""
 
 
 @contextmanager
 def running(root, size=3, each=lambda id: {}, **options):
-    """Run the servers n1, n2, ... and yield them. ``each(id)`` returns extra options for a single server."""
+    """Yield the servers n1, n2, ... of a settled cluster. ``each(id)`` returns extra options for one server."""
     members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(size), 1)}
     with ExitStack() as stack:
         servers = [
@@ -23,27 +26,26 @@ def running(root, size=3, each=lambda id: {}, **options):
                     id=id,
                     address=address,
                     bootstrap=members,
-                    config=config(1.0),
+                    config=config(),
                     **options,
                     **{"clients": "127.0.0.1:0", **each(id)},
                 )
             )
             for id, address in members.items()
         ]
-        if size > 1:
-            # Skip the first election timeout. Discovery ends when a server writes its first entry.
-            eventually(lambda: all(server.raft.last_index for server in servers), "discovery has finished")
-            # If the request is refused, the timeout still starts an election.
-            servers[0].raft.campaign().exception(WAIT_TIMEOUT)
+        agreed_leader(servers)
         yield servers
+        for server in servers:  # The leader would wait a second for a successor that has just stopped.
+            server._transfer_leadership = lambda: None
 
 
 def agreed_leader(servers):
-    """Wait until all servers name the same leader, and return it."""
+    """Wait until the cluster is settled and all servers name the same leader, and return it."""
 
     def find():
-        named = {server.raft.leader_id for server in servers}
-        return [server for server in servers if named == {server.raft.status().id}]
+        leader = settle(server.raft for server in servers)
+        is_agreed = {server.raft.leader_id for server in servers} == {leader.config.local_id}
+        return [server for server in servers if is_agreed and server.raft is leader]
 
     return eventually(find, "the servers agree on a leader")[0]
 

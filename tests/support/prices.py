@@ -7,7 +7,7 @@ from pyraft.cli.main import main
 from pyraft.server import Server
 from pyraft.store import SqliteFSM
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
-from tests.support.http_clusters import agreed_leader, running
+from tests.support.http_clusters import running
 
 
 class Euros(Replicated):
@@ -90,7 +90,7 @@ def deployed(root, *classes, **options):
             id=status.id,
             address=status.address,
             clients="127.0.0.1:0",
-            config=config(1.0),
+            config=config(),
             fsm=cls(),
             **options,
         )
@@ -99,7 +99,6 @@ def deployed(root, *classes, **options):
 
     with running(root, len(classes), lambda id: {"fsm": classes[int(id[1:]) - 1]()}, **options) as servers:
         try:
-            agreed_leader(servers)
             yield servers, deploy
         finally:
             for server in servers:

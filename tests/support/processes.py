@@ -53,10 +53,15 @@ class Processes:
             server.kill()
 
     def begin(self, *ids: str) -> None:
-        """Bootstrap a new cluster with the members ``ids``."""
+        """Bootstrap a new cluster with the members ``ids``, and wait until it is settled."""
         self._first = {id: self._address(id) for id in ids}
         for id in ids:
             self.start(id)
+        servers = list(self.running.values())
+        self.eventually(lambda: all(server.ask("status")["last"] for server in servers), "discovery ends")
+        servers[0].ask("change", "campaign")
+        for server in servers:
+            server.ask("catch_up")
 
     def start(self, id: str, *, joins: bool = False) -> ServerProcess:
         """Start server ``id`` on its data directory. With ``joins``, start it without bootstrapping."""

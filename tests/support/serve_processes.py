@@ -7,14 +7,18 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import ExitStack, contextmanager
 from http.client import HTTPException
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT, environment
+
+STABLE_OPTIONS = [f"--set={name}_timeout={STABLE_TIMEOUT}" for name in ("heartbeat", "election")]
+"""Options for a test that relies on its leader. They slow the first election, which no command can start."""
 
 
 class Process:
@@ -75,16 +79,25 @@ def pyraft(*arguments, servers=(), code=0, text=None):
     return done.stdout
 
 
+@contextmanager
+def settled(servers):
+    """Run the processes with stable timers, and enter the block once each has caught up with a leader."""
+    with ExitStack() as stack:
+        for server in servers:
+            server.command += STABLE_OPTIONS
+            server.start()
+            stack.callback(server.kill)
+        eventually(lambda: all(map(is_ready, servers)), "all members are ready")
+        yield
+
+
 @pytest.fixture
 def servers(tmp_path):
     ports = free_ports(6)
     members = {f"n{number}": port for number, port in enumerate(ports[:3], 1)}
     servers = [Process(tmp_path, id, port, members) for id, port in zip(members, ports[3:], strict=True)]
-    for server in servers:
-        server.start()
-    yield servers
-    for server in servers:
-        server.kill()
+    with settled(servers):
+        yield servers
 
 
 class Writer(threading.Thread):

@@ -179,7 +179,12 @@ class CommandHandler:
             "snapshot": status.snapshot_index,
             "applied": status.applied_index,
             "first": status.first_index,
+            "last": status.last_index,
         }
+
+    def catch_up(self) -> None:
+        """Wait until a leader has committed in its term, and this server has applied that entry."""
+        self._raft.read_index(WAIT_TIMEOUT).result()
 
     def digest(self, index: int) -> str:
         """Return a digest of the state once ``index`` is applied."""

@@ -70,7 +70,6 @@ def balancer_that_kills(victim, survivor):
 
 @pytest.mark.slow
 def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):
-    eventually(lambda: all(map(is_ready, servers)), "all members are ready")
     urls = ",".join(f"http://{server.clients}/" for server in servers)
     options = ["--servers", urls, "--timeout", "1m"]
     file = tmp_path / "keys.jsonl"

@@ -20,7 +20,6 @@ def test_ttls_run_on_and_a_prefix_is_deleted_once_when_the_leader_is_killed(serv
     def remaining(member):
         return float(send_http(member, "GET", "/v1/keys/hits").headers.get("pyraft-ttl", LONG))
 
-    eventually(lambda: all(map(is_ready, servers)), "all members are ready")
     # Raising the cluster version fails if a member is too busy to respond in time.
     eventually(
         lambda: send_http(servers[0], "DELETE", "/v1/keys?prefix=x").status == 200, "the version is raised"

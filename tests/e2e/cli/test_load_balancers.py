@@ -15,8 +15,8 @@ import pytest
 from pyraft import Client
 from pyraft.cli import cluster, main
 from pyraft.server.http import backup
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import agreed_leader, running, send_http
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import SHORT_TIMEOUT, agreed_leader, running, send_http
 from tests.support.http_proxies import BODIES, NormalizingProxy, Proxy
 from tests.support.ports import free_ports
 
@@ -35,7 +35,6 @@ KEYS = [
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
     with running(tmp_path_factory.mktemp("cluster")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -132,7 +131,7 @@ def test_a_write_whose_response_is_lost_is_applied_once_and_succeeds(follower, i
 def test_the_outcome_is_unknown_if_every_response_is_lost(leader):
     with LosingProxy(leader).running() as proxy:
         proxy.errors = itertools.repeat((503, BODIES["imitation"]))
-        assert proxy.run("add", "unknown", "--timeout", "0.5") == 4
+        assert proxy.run("add", "unknown", "--timeout", str(SHORT_TIMEOUT)) == 4
     assert value_of(leader, "unknown") == b"1"
 
 
@@ -206,7 +205,10 @@ def test_backup_fails_over_from_a_server_that_pauses_after_its_health_check(lead
     monkeypatch.setattr(cluster, "_MIN_SILENCE_SECONDS", 0.0)
     with pausing_server(b"") as address:
         servers = f"{address},{leader.clients}"
-        assert main(["backup", str(tmp_path / "file"), "--servers", servers, "--timeout", "1"]) == 0
+        assert (
+            main(["backup", str(tmp_path / "file"), "--servers", servers, "--timeout", str(STABLE_TIMEOUT)])
+            == 0
+        )
 
 
 def test_backup_fails_if_the_server_pauses_during_the_transfer(leader, tmp_path, monkeypatch, capsys):
@@ -215,7 +217,10 @@ def test_backup_fails_if_the_server_pauses_during_the_transfer(leader, tmp_path,
     with pausing_server(
         b"HTTP/1.0 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body[:-5])
     ) as address:
-        assert main(["backup", str(tmp_path / "file"), "--servers", address, "--timeout", "0.5"]) == 3
+        assert (
+            main(["backup", str(tmp_path / "file"), "--servers", address, "--timeout", str(SHORT_TIMEOUT)])
+            == 3
+        )
     assert "timed out" in capsys.readouterr().err
     assert [*tmp_path.iterdir()] == []
 
@@ -237,7 +242,7 @@ def test_backup_outlasts_the_timeout_while_the_server_responds_to_health_checks(
 
     monkeypatch.setattr(cluster, "_MIN_SILENCE_SECONDS", 0.0)
     with SlowSnapshot(leader).running() as proxy:
-        assert proxy.run("backup", str(tmp_path / "file"), "--timeout", "1") == 0
+        assert proxy.run("backup", str(tmp_path / "file"), "--timeout", str(STABLE_TIMEOUT)) == 0
 
 
 def test_the_redirect_of_a_restore_keeps_its_parameters(leader, follower):

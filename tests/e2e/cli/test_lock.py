@@ -23,7 +23,6 @@ from tests.support.terminals import in_terminal
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with running(tmp_path_factory.mktemp("server"), size=1) as (server,):
-        eventually(lambda: server.raft.leader_id, "a leader is elected")
         yield server
 
 
@@ -92,7 +91,7 @@ def test_lock_loss_stops_the_child_and_child_exit_releases_the_lock(server):
         assert second.wait(WAIT_TIMEOUT) == 128 + signal.SIGTERM
         assert has_ended(pid)
     assert not server.fsm.fsm.holders("b")
-    with start(server, "b", "--ttl", "1", "--", sys.executable, "-c", sleeper) as third:
+    with start(server, "b", "--ttl", "2", "--", sys.executable, "-c", sleeper) as third:
         pid = third.stdout.readline()
         third.kill()
         third.wait(WAIT_TIMEOUT)

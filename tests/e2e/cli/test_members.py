@@ -6,19 +6,21 @@ import pytest
 
 from pyraft.cli import cluster, main
 from pyraft.server import Server
-from tests.support.clusters import config, eventually
+from tests.support.clusters import config
+from tests.support.http_clusters import SHORT_TIMEOUT, agreed_leader
 from tests.support.ports import free_ports
 
 
 @pytest.fixture
-def pair(tmp_path, capsys):
+def pair(tmp_path, capsys, monkeypatch):
     """Start n1 and n2. Yield n1's Raft, the addresses, and a function that runs ``pyraft members``.
 
     The function returns the command's standard error.
     """
+    monkeypatch.setattr("pyraft.core.leader.membership._UNREACHABLE_AFTER", 1)  # election timeouts
     ports = free_ports(2)
     members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(ports, 1)}
-    options = {"clients": "127.0.0.1:0", "bootstrap": members, "config": config(0.3)}
+    options = {"clients": "127.0.0.1:0", "bootstrap": members, "config": config()}
 
     def change(*arguments, code=0):
         assert main(["members", *arguments, "--servers", first.clients]) == code
@@ -26,9 +28,9 @@ def pair(tmp_path, capsys):
 
     with (
         Server(tmp_path / "n1", id="n1", address=members["n1"], **options) as first,
-        Server(tmp_path / "n2", id="n2", address=members["n2"], **options),
+        Server(tmp_path / "n2", id="n2", address=members["n2"], **options) as second,
     ):
-        eventually(lambda: first.raft.leader_id, "a leader is elected")
+        agreed_leader([first, second])
         change.clients = first.clients
         yield first.raft, members, change
 
@@ -36,12 +38,15 @@ def pair(tmp_path, capsys):
 def test_add_reports_that_the_address_belongs_to_another_member(pair, monkeypatch):
     """The leader tries for ten election timeouts, which can exceed the CLI's default timeout."""
     _, members, change = pair
-    monkeypatch.setattr(cluster, "DEFAULT_SECONDS", 0.5)
+    monkeypatch.setattr(cluster, "DEFAULT_SECONDS", SHORT_TIMEOUT)
     address = members["n2"].replace("127.0.0.1", "localhost")
     stderr = change("add", "n3", address, code=3)
     assert f"expected n3 at {address}, but n2 responded" in stderr
     assert "Nothing was changed" in stderr
-    assert "`pyraft members` to check whether" in change("add", "n3", address, "--timeout", "0.1", code=4)
+    monkeypatch.undo()  # The leader must still be trying when the next command times out.
+    assert "`pyraft members` to check whether" in change(
+        "add", "n3", address, "--timeout", str(SHORT_TIMEOUT), code=4
+    )
 
 
 def test_add_with_a_client_port_points_out_the_wrong_port(pair):

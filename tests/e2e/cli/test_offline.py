@@ -314,7 +314,7 @@ def test_recover_restores_a_cluster_after_quorum_loss(tmp_path, capsys, monkeypa
 
     def server(id, **more):
         return Server(
-            tmp_path / id, id=id, address=addresses[id], clients="127.0.0.1:0", config=config(1.0), **more
+            tmp_path / id, id=id, address=addresses[id], clients="127.0.0.1:0", config=config(), **more
         )
 
     with server("n1", bootstrap=addresses) as first:

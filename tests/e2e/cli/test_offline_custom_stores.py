@@ -16,7 +16,7 @@ from pyraft.logstore import InmemStore
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.store import commands
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config, settle
 from tests.support.offline_commands import directory_state, pyraft
 
 pytestmark = pytest.mark.slow
@@ -53,8 +53,7 @@ def running(folder, names, network=None, **options):
 
 
 def leader(*servers):
-    eventually(lambda: any(raft.state.name == "LEADER" for raft in servers))
-    return next(raft for raft in servers if raft.state.name == "LEADER")
+    return settle(servers)
 
 
 def add(raft):

@@ -10,7 +10,7 @@ import pytest
 from pyraft import Client, OutcomeUnknownError
 from pyraft.cli import main
 from tests.support.clusters import WAIT_TIMEOUT
-from tests.support.http_clusters import running
+from tests.support.http_clusters import SHORT_TIMEOUT, running
 from tests.support.http_proxies import BODIES, REFUSAL, Proxy, proxy
 from tests.support.ports import free_ports
 
@@ -38,7 +38,7 @@ def test_a_denial_is_final_when_the_other_servers_are_unreachable():
     unreachable = f"127.0.0.1:{free_ports(1)[0]}"
     with proxy(401, body=REFUSAL) as denying:
         for servers in (f"{denying},{unreachable}", f"{unreachable},{denying}"):
-            assert main(["get", "colour", "--servers", servers, "--timeout", "1"]) == 2
+            assert main(["get", "colour", "--servers", servers]) == 2
 
 
 def test_a_truncated_value_is_not_printed(capsys):
@@ -59,11 +59,11 @@ class LosingProxy(Proxy):
 def test_client_treats_an_imitated_rejection_as_an_unknown_outcome(tmp_path, status):
     with running(tmp_path, 1) as (server,), LosingProxy(server).running() as lossy:
         lossy.lost = None
-        with Client(lossy.address, follow=False, timeout=1.0) as client:
-            server.client().put("elected", b"").result(WAIT_TIMEOUT)
+        with Client(lossy.address, follow=False, timeout=WAIT_TIMEOUT) as client:
+            client.put("opens the session", b"").result(WAIT_TIMEOUT)
             lossy.lost = status, BODIES["imitation"]
             with pytest.raises(OutcomeUnknownError):
-                client.add("hits").result(WAIT_TIMEOUT)
+                client.with_timeout(SHORT_TIMEOUT).add("hits").result(WAIT_TIMEOUT)
             lossy.lost = None
             # Reusing the first command's number would return its stored result and drop this write.
             assert client.add("hits", 10).result(WAIT_TIMEOUT) == 11

@@ -22,7 +22,6 @@ def test_queue_keeps_its_items_attempts_and_limits_when_the_leader_is_killed(ser
         output = pyraft(*arguments, "--json", "--timeout", str(WAIT_TIMEOUT), servers=servers)
         return [json.loads(line) for line in output.splitlines()]
 
-    eventually(lambda: all(map(is_ready, servers)), "all members are ready")
     # Raising the cluster version fails if a member is too busy to respond in time.
     eventually(
         lambda: send_http(servers[0], "DELETE", "/v1/queues/jobs").status == 200, "the version is raised"

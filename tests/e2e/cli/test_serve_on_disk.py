@@ -17,7 +17,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.orders import Orders
 from tests.support.ports import free_ports
-from tests.support.serve_processes import Process, is_ready
+from tests.support.serve_processes import Process, is_ready, settled
 
 OPTIONS = ["--fsm", "tests.support.orders:Orders", "--set", "snapshot_threshold=8"]
 OPTIONS += ["--set", "snapshot_interval=0.1", "--set", "trailing_logs=2"]
@@ -30,10 +30,8 @@ def servers(tmp_path):
     servers = [Process(tmp_path, id, port, members) for id, port in zip(members, ports[3:], strict=True)]
     for server in servers:
         server.command += OPTIONS
-        server.start()
-    yield servers
-    for server in servers:
-        server.kill()
+    with settled(servers):
+        yield servers
 
 
 def wait_until_ready(servers):

@@ -5,13 +5,13 @@ import subprocess
 
 import pytest
 
-from pyraft import Raft, RaftState
+from pyraft import Raft
 from pyraft.configuration import Configuration
 from pyraft.logstore import InmemStore
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport import GrpcTransport
 from tests.e2e.interop.markers import built_or_skip
-from tests.support.clusters import Recorder, config, eventually
+from tests.support.clusters import Recorder, config, settle
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -44,7 +44,7 @@ def cluster():
         transport = GrpcTransport("127.0.0.1:0", admin=True)
         store = InmemStore()
         raft = Raft(
-            config(0.5, local_id=id, shutdown_on_remove=False),
+            config(local_id=id, shutdown_on_remove=False),
             Recorder(),
             store,
             store,
@@ -57,7 +57,7 @@ def cluster():
             raft.start()
         n1, address = servers["n1"]
         n1.bootstrap_cluster(Configuration.of_voters({"n1": address})).result(20)
-        eventually(lambda: n1.state is RaftState.LEADER, "n1 leads")
+        settle([n1])
         yield servers
     finally:
         for raft, _ in servers.values():

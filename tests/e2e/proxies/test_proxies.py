@@ -18,7 +18,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.support.project import environment
-from tests.support.serve_processes import Process, is_ready
+from tests.support.serve_processes import Process, is_ready, settled
 
 pytestmark = pytest.mark.slow
 
@@ -57,11 +57,8 @@ def members(tmp_path_factory):
     root, ports = tmp_path_factory.mktemp("cluster"), free_ports(6)
     addresses = {f"n{number}": port for number, port in enumerate(ports[:3], 1)}
     members = {id: Process(root, id, port, addresses) for id, port in zip(addresses, ports[3:], strict=True)}
-    for member in members.values():
-        member.start()
-    yield members
-    for member in members.values():
-        member.kill()
+    with settled(members.values()):
+        yield members
 
 
 def restart_killed(members):

@@ -14,7 +14,7 @@ from pyraft.transport import Tls
 from pyraft.transport import tls as certificates
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running
+from tests.support.http_clusters import SHORT_TIMEOUT, running
 
 FILES = ("cert.pem", "key.pem", "ca.pem")
 
@@ -58,7 +58,14 @@ def test_command_with_rejected_certificate_is_not_applied(cert_dirs, capsys):
     home, _ = cert_dirs
     tls, other = (Tls.from_files(*(home / name / file for file in FILES)) for name in ("first", "second"))
     with running(home, 1, tls=tls) as (server,):
-        arguments = ["--servers", server.clients, "--ca", str(home / "first" / "ca.pem"), "--timeout", "0.5"]
+        arguments = [
+            "--servers",
+            server.clients,
+            "--ca",
+            str(home / "first" / "ca.pem"),
+            "--timeout",
+            str(SHORT_TIMEOUT),
+        ]
         foreign = [
             "--certificate",
             str(home / "second" / "cert.pem"),
@@ -71,7 +78,7 @@ def test_command_with_rejected_certificate_is_not_applied(cert_dirs, capsys):
                 assert "may require a different client certificate" in capsys.readouterr().err
         foreign_tls = Tls(other.certificate, other.private_key, tls.ca)
         with (
-            Client(server.clients, tls=foreign_tls, timeout=0.5) as client,
+            Client(server.clients, tls=foreign_tls, timeout=SHORT_TIMEOUT) as client,
             pytest.raises(NotAppliedError, match="may require a different client certificate"),
         ):
             client.put("x", b"1").result()

@@ -30,7 +30,7 @@ from pyraft.client.reads import checked_max_age
 from pyraft.server import Rights
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running
+from tests.support.http_clusters import SHORT_TIMEOUT, running
 from tests.support.ports import free_ports
 
 ODD_KEYS = [
@@ -277,7 +277,7 @@ def test_invalid_settings_are_rejected(settings):
 
 
 def test_calls_time_out_as_not_applied_when_no_server_is_running():
-    with Client([f"127.0.0.1:{port}" for port in free_ports(2)], timeout=0.3) as client:
+    with Client([f"127.0.0.1:{port}" for port in free_ports(2)], timeout=SHORT_TIMEOUT) as client:
         writes = [client.put("x", b"1"), client.add("y"), client.update("z", lambda old: b"")]
         with pytest.raises(NotAppliedError, match="refused"):
             writes[0].result(WAIT_TIMEOUT)
@@ -288,10 +288,12 @@ def test_calls_time_out_as_not_applied_when_no_server_is_running():
                 read.result(WAIT_TIMEOUT)
 
 
-def test_write_is_not_applied_if_opening_the_session_times_out():
+def test_write_is_not_applied_if_opening_the_session_times_out(monkeypatch):
+    for module in ("session", "reads"):  # The calls must time out before their first attempts do.
+        monkeypatch.setattr(f"pyraft.client.{module}._GRACE", WAIT_TIMEOUT)
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.5) as client,
+        Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=SHORT_TIMEOUT) as client,
     ):
         write, read = client.put("x", b"1"), client.get("x")
         # Only the request to open a session was sent, so the write cannot have been applied.
@@ -299,6 +301,7 @@ def test_write_is_not_applied_if_opening_the_session_times_out():
             write.result(WAIT_TIMEOUT)
         with pytest.raises(ReadTimeoutError, match="has not responded yet"):
             read.result(WAIT_TIMEOUT)
+        silent.close()  # Ends the attempts, for which the client would wait.
 
 
 def test_calls_raise_after_close_and_in_a_forked_child(servers):

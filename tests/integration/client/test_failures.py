@@ -14,6 +14,7 @@ from pyraft import (
 )
 from pyraft.store.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import SHORT_TIMEOUT
 from tests.support.scripted_http import Mock, commands_sent, opened
 from tests.support.serve_processes import servers  # noqa: F401  (a fixture)
 
@@ -50,9 +51,9 @@ def test_timed_out_command_has_unknown_outcome_and_is_not_resent():
         return 200, pack([1, 5, [pack([0, 7])] * len(body[3])])
 
     mock = Mock(answer)
-    with mock.running() as address, Client(address, timeout=0.3, follow=False) as client:
+    with mock.running() as address, Client(address, timeout=WAIT_TIMEOUT, follow=False) as client:
         with pytest.raises(OutcomeUnknownError):
-            client.put("first", b"1").result(WAIT_TIMEOUT)
+            client.with_timeout(SHORT_TIMEOUT).put("first", b"1").result(WAIT_TIMEOUT)
         eventually(lambda: len(commands_sent(mock)) > 1, "the sequence number is consumed")
         assert client.put("second", b"2").result(WAIT_TIMEOUT) == 7
     first, then, *_ = commands_sent(mock)
@@ -122,7 +123,7 @@ def test_rejected_command_is_reported_as_not_applied():
 
     with (
         Mock(answer).running() as address,
-        Client(address, timeout=0.3) as client,
+        Client(address, timeout=SHORT_TIMEOUT) as client,
     ):
         # A command that is in flight when its timeout expires has an unknown outcome, so try several times.
         errors = (client.put("x", b"1").exception(WAIT_TIMEOUT) for _ in range(20))
@@ -179,7 +180,10 @@ def test_client_opens_a_new_session_after_the_previous_one_ends():
 
 
 def test_calls_time_out_when_responses_are_not_in_pyraft_format():
-    with Mock(lambda *request: (200, b"<html>")).running() as address, Client(address, timeout=0.3) as client:
+    with (
+        Mock(lambda *request: (200, b"<html>")).running() as address,
+        Client(address, timeout=SHORT_TIMEOUT) as client,
+    ):
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError), match=r"not in pyraft's format|not applied"):
                 future.result(WAIT_TIMEOUT)

@@ -16,9 +16,7 @@ from tests.support.ports import free_ports
 
 def alone(path, clients):
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    return Server(
-        path, id="n1", address=address, clients=clients, bootstrap={"n1": address}, config=config(1.0)
-    )
+    return Server(path, id="n1", address=address, clients=clients, bootstrap={"n1": address}, config=config())
 
 
 def test_every_route_ignores_a_request_for_another_cluster(tmp_path):

@@ -11,7 +11,7 @@ from pyraft.cli.main import main
 from pyraft.server import Server
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
-from tests.support.http_clusters import running
+from tests.support.http_clusters import SHORT_TIMEOUT, running
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,6 @@ def dns(monkeypatch):
 @pytest.fixture
 def server(tmp_path):
     with running(tmp_path, 1, hosts=["db.localhost"]) as (server,):
-        server.raft.wait_for_leader(WAIT_TIMEOUT)
         yield server
 
 
@@ -73,7 +72,10 @@ def test_a_new_connection_needs_no_dns(dns, server, outage, request):
 
 def test_the_error_blames_dns(dns):
     dns["db.localhost"] = no_answer
-    with Client("db.localhost:1", timeout=1) as client, pytest.raises(ReadTimeoutError, match="DNS lookup"):
+    with (
+        Client("db.localhost:1", timeout=SHORT_TIMEOUT) as client,
+        pytest.raises(ReadTimeoutError, match="DNS lookup"),
+    ):
         client.get("a").result()
 
 
@@ -95,7 +97,7 @@ def test_a_joining_server_skips_itself_and_unreachable_servers(dns, server, tmp_
     dns["db.localhost"] = lambda: [OTHER, MEMBER]
     addresses = [own[kind], f"{MEMBER}:{free_ports(1)[0]}", f"{MEMBER}:{ports[kind]}"]
     join = {"name": f"db.localhost:{ports[kind]}", "text": ",".join(addresses), "list": addresses}[form]
-    with Server(tmp_path / "n2", id="n2", join=join, hosts=["db.localhost"], config=config(1.0), **own):
+    with Server(tmp_path / "n2", id="n2", join=join, hosts=["db.localhost"], config=config(), **own):
         eventually(lambda: server.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
 
@@ -103,9 +105,8 @@ def test_a_server_with_tls_joins_through_a_name_that_leads_to_itself_first(dns, 
     tls = make_tls(tmp_path, "ca")
     dns["localhost"] = lambda: [OTHER, MEMBER]
     with running(tmp_path, 1, tls=tls) as (server,):
-        server.raft.wait_for_leader(WAIT_TIMEOUT)
         name = f"localhost:{port_of(server.raft.status().address)}"
         own = {"address": name.replace("localhost", OTHER), "clients": f"{MEMBER}:0"}
-        with Server(tmp_path / "n2", id="n2", join=name, tls=tls, config=config(1.0), **own):
+        with Server(tmp_path / "n2", id="n2", join=name, tls=tls, config=config(), **own):
             # The certificate is not valid for OTHER, so the leader gets no further than this.
             eventually(lambda: "n2" in server.raft._node.context.leadership.peers, "the request arrives")

@@ -14,6 +14,7 @@ from pyraft.client.http.transport import Endpoint, HttpRequest, SocketTransport
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.runtime import ThreadRuntime
 from tests.support.clusters import eventually
+from tests.support.http_clusters import SHORT_TIMEOUT
 
 WAIT = 10.0
 GET = HttpRequest("GET", "/")
@@ -164,7 +165,7 @@ def test_a_response_that_trickles_in_cannot_extend_the_deadline():
         serving(trickle) as (transport, endpoint, _),
         pytest.raises(TransportError, match="timed out") as info,
     ):
-        transport.request(endpoint, GET, 0.2)
+        transport.request(endpoint, GET, SHORT_TIMEOUT)
     assert not isinstance(info.value, NotDeliveredError)
 
 

@@ -100,7 +100,6 @@ def test_custom_state_machine_does_not_receive_store_commands(tmp_path):
 
 def test_reads_writes_watches_and_locks_work_without_a_socket(tmp_path):
     with running(tmp_path, size=3) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         follower = next(server for server in servers if server.raft.leader_id != server.raft.status().id)
         with follower.client() as one, servers[0].client() as two:
             assert one.add("n", 2).result() == 2
@@ -133,7 +132,6 @@ def test_in_process_client_leaks_no_file_descriptors(tmp_path, use):
         return len(os.listdir("/dev/fd"))
 
     with running(tmp_path, size=1) as (server,):
-        eventually(lambda: server.raft.leader_id, "the server is the leader")
         gc.disable()
         try:
             before = count()

@@ -15,7 +15,6 @@ from tests.support.ports import free_ports
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers"), size=1) as (server,):
-        server.raft.wait_for_leader(WAIT_TIMEOUT)
         yield server
 
 

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import io
 import threading
-import time
 from concurrent.futures import wait
 
 import pytest
@@ -25,8 +24,8 @@ from pyraft import (
     WouldDeadlockError,
 )
 from pyraft.store.versions import QUEUE_BACKOFF, raise_version
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
 from tests.support.threads import in_thread
 
 
@@ -161,24 +160,24 @@ def test_leaving_with_block_raises_if_the_lock_was_lost_unnoticed(servers, clien
 
 def test_holder_detects_loss_before_another_client_acquires_the_lock(servers, clients):
     """The holder gets no more responses, so it must expire the lock by its own clock."""
-    lost_at, taken_at = [], []
-    with Client(servers[0].clients, ttl=1.0, follow=False) as one:
+    is_reported, remaining_at_grant = threading.Event(), []
+    with Client(servers[0].clients, ttl=STABLE_TIMEOUT, follow=False) as one:
         hold = one.lock("silent").acquire().result()
-        hold.when_lost(lambda: lost_at.append(time.monotonic()))
+        hold.when_lost(is_reported.set)
         waiting = clients[1].lock("silent").acquire()
-        waiting.add_done_callback(lambda done: taken_at.append(time.monotonic()))
+        waiting.add_done_callback(lambda done: remaining_at_grant.append(hold.remaining))
         one._context.session._transport.request = drop_request  # drop every request
         second = waiting.result(WAIT_TIMEOUT)
-        eventually(lambda: taken_at, "the time is recorded")
-        assert lost_at[0] < taken_at[0]
-        assert hold.lost.done()
+        assert eventually(lambda: remaining_at_grant, "the callback runs") == [0]
+        assert is_reported.wait(WAIT_TIMEOUT)
+        hold.lost.result(WAIT_TIMEOUT)
         assert hold.token < second.token
 
 
 def test_lock_is_lost_when_an_earlier_backup_is_restored(tmp_path):
     with (
         running(tmp_path, size=1) as (server,),
-        Client(server.clients, ttl=1) as one,
+        Client(server.clients, ttl=STABLE_TIMEOUT) as one,
         Client(server.clients) as two,
     ):
         one.put("opens a session", b"").result()
@@ -318,8 +317,8 @@ def test_releasing_a_lost_blocking_lock_raises(servers, clients):
 def test_unavailable_cluster_is_not_reported_as_a_taken_lock(tmp_path):
     with running(tmp_path, size=1) as (server,), Client(server.clients) as holder:
         holder.lock("taken").acquire().result()
-        with Client(server.clients, timeout=0.5) as client:
-            waiting = client.lock("taken").acquire(timeout=1)
+        with Client(server.clients, timeout=SHORT_TIMEOUT) as client:
+            waiting = client.lock("taken").acquire(timeout=STABLE_TIMEOUT)
             eventually(lambda: client._grants._waiting, "the request is in the wait queue")
             client._context.session._transport.request = refuse_request
             with pytest.raises(ClusterUnavailableError):
@@ -364,11 +363,11 @@ def test_invalid_lock_and_queue_arguments_are_rejected(clients, call):
 def test_each_job_is_processed_once(servers, clients):
     jobs = clients[0].queue("jobs")
     for number in range(10):
-        jobs.put(b"%d" % number)
+        jobs.put(b"%d" % number).result()
     done = []
 
     def work(client):
-        while job := client.queue("jobs").take(timeout=0.5).result():
+        while job := client.queue("jobs").take(timeout=0).result():
             with job:
                 done.append(int(job.item))
 

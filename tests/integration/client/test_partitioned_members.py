@@ -13,7 +13,7 @@ from pyraft.server import Server
 from pyraft.server.http import watch as watching
 from pyraft.store.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import agreed_leader, running, send_http
 from tests.support.ports import free_ports
 
 
@@ -28,11 +28,12 @@ def test_watch_does_not_start_with_stale_state(tmp_path):
             address=members[id],
             clients="127.0.0.1:0",
             bootstrap=members,
-            config=config(1.0),
+            config=config(),
         )
 
     with ExitStack() as stack:
-        first, second, _ = [stack.enter_context(start(id)) for id in members]
+        first, second, third = [stack.enter_context(start(id)) for id in members]
+        agreed_leader([first, second, third])
         for server, value in ((first, b"old"), (second, b"new")):
             with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
                 client.put("settings/colour", value).result()
@@ -43,7 +44,8 @@ def test_watch_does_not_start_with_stale_state(tmp_path):
         eventually(lambda: alone._app.gateway.requests.watchers, "the request is sent")
         answer = send_http(alone, "POST", "/v1/read", pack([1, inf, 0, [["get", "x"]]]))
         assert (answer.status, answer.headers["pyraft-leader"]) == (200, None)  # a stale read is still served
-        with start("n2"):
+        with start("n2") as second:
+            agreed_leader([alone, second])
             assert changes.result(WAIT_TIMEOUT).puts["settings/colour"].value == b"new"
 
 
@@ -51,7 +53,6 @@ def test_watch_does_not_start_with_stale_state(tmp_path):
 def servers(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "_KEEPALIVE_SECONDS", 0.5)
     with running(tmp_path) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from pyraft import Client, SessionEndedError
 from pyraft.server import Server
-from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, STABLE_TIMEOUT, WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
 
@@ -79,7 +79,7 @@ def test_closing_an_old_client_does_not_release_a_new_clients_lock(start, tmp_pa
 def test_releasing_an_old_hold_does_not_release_a_new_one(start, tmp_path):
     """Tickets are log indexes too, so both holds have the same ticket, client and lock name."""
     with start() as server:
-        client = Client(server.clients, ttl=1.0, timeout=WAIT_TIMEOUT)
+        client = Client(server.clients, ttl=STABLE_TIMEOUT, timeout=WAIT_TIMEOUT)
         for number in range(10):
             send_http(server, "PUT", f"/v1/keys/old/{number}", b"")
         first = client.lock("report").acquire().result()

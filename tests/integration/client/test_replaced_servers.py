@@ -24,7 +24,7 @@ def replace(stack, root, old, number, clients):
         address=f"127.0.0.1:{free_ports(1)[0]}",
         clients="127.0.0.1:0",
         join=old.clients,
-        config=config(1.0),
+        config=config(),
     )
     stack.enter_context(server)
     eventually(lambda: server.raft.status().configuration.is_voter(id), "the server is a voter")

@@ -7,7 +7,6 @@ import gc
 import json
 import sys
 import threading
-import time
 from collections import deque
 from math import inf
 
@@ -32,7 +31,8 @@ from pyraft.client.recipes.grants import GrantState
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands
 from pyraft.store.codec import pack
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import SHORT_TIMEOUT
 from tests.support.scripted_http import Mock, commands_sent, opened
 from tests.support.threads import in_thread
 
@@ -44,19 +44,17 @@ def grant_response(ticket, token):
 
 
 def test_lock_expires_locally_before_the_ttl_counted_from_the_request():
-    received_at = []
-
     def answer(method, path, body):
         if body:
-            received_at.append(time.monotonic())
-            time.sleep(0.3)
+            awake = runtime.through_sleep
+            runtime.through_sleep = lambda: awake() + TTL / 10  # The response takes this long.
             return grant_response(9, 9)
         return opened(method, path, body)
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, follow=False) as client:
+        runtime = client._context.runtime
         hold = client.lock("x").acquire().result(WAIT_TIMEOUT)
-        now = time.monotonic()
-        assert now + hold.left <= received_at[0] + 0.95 * TTL
+        assert 0 < hold.left <= 0.95 * TTL - TTL / 10
 
 
 def test_notification_for_an_earlier_ticket_is_ignored():
@@ -116,7 +114,7 @@ def test_waiter_gets_the_lock_although_its_notification_stream_hangs():
         )
 
     asked, take, keepalive = [], commands.take("x", 1), (200, pack([1, 9, []]))
-    with Mock(answer).running() as place, Client(place, ttl=1.0, follow=False) as client:
+    with Mock(answer).running() as place, Client(place, ttl=STABLE_TIMEOUT, follow=False) as client:
         assert client.lock("x").acquire().result(WAIT_TIMEOUT).token == 10
         assert asked[0][:2] == ["loans", 17]
         assert asked[0][3] == [9]
@@ -508,7 +506,7 @@ def test_close_waits_only_briefly_for_an_unresponsive_server():
 def test_refused_connections_do_not_increase_the_attempt_timeout():
     """The next server may hang, and a longer timeout could let the session expire."""
     wire = RefusingTransport()
-    with Client.over(lambda: wire, ClientRuntime(), timeout=0.5) as client:
+    with Client.over(lambda: wire, ClientRuntime(), timeout=SHORT_TIMEOUT) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError)):
                 future.result(WAIT_TIMEOUT)

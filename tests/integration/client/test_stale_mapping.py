@@ -10,6 +10,7 @@ from pyraft.client.recipes.mapping import MappingCache
 from pyraft.server import Server
 from pyraft.store import Changes
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import agreed_leader
 from tests.support.ports import free_addresses
 
 
@@ -23,7 +24,8 @@ def test_mapping_with_max_age_loads_without_a_quorum_and_follows_the_cluster_aft
         return mapping["a"]
 
     with member("n1") as first, Client(first.clients, timeout=WAIT_TIMEOUT, follow=False) as client:
-        with member("n2"):
+        with member("n2") as second:
+            agreed_leader([first, second])
             client.write({"flags/a": b"1", "flags/b": b"2"}).result()
             client.get("flags/a").result()
 
@@ -36,7 +38,8 @@ def test_mapping_with_max_age_loads_without_a_quorum_and_follows_the_cluster_aft
         with pytest.raises(ConfigError, match="max_age"):
             client.mapping("flags/", max_age=-1)
 
-        with member("n2"):
+        with member("n2") as second:
+            agreed_leader([first, second])
             client.write({"flags/a": b"3"}, ["flags/b"]).result()
             eventually(lambda: dict(flags.items()) == {"a": 3}, "the mapping is updated")
         flags.close()
@@ -95,7 +98,8 @@ def test_coroutine_loads_and_writes_a_mapping(tmp_path):
             await loading
 
     with member("n1") as first, Client(first.clients, timeout=WAIT_TIMEOUT, follow=False) as client:
-        with member("n2"):
+        with member("n2") as second:
+            agreed_leader([first, second])
             asyncio.run(write(client))
             client.get("flags/b").result()
         asyncio.run(read_without_a_quorum(client))

@@ -23,6 +23,12 @@ def http_path(request):
 
 
 @pytest.fixture
+def specific_timeouts(monkeypatch):
+    """Let an operation report its own timeout. After a stall, the route's general 504 could come first."""
+    monkeypatch.setattr("pyraft.server.http.messages._GRACE_SECONDS", WAIT_TIMEOUT)
+
+
+@pytest.fixture
 def cli(server, capsys):
     """Run the CLI against the module's ``server``, and return its output, or its errors if ``code`` is not 0."""
 
@@ -37,7 +43,6 @@ def cli(server, capsys):
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with running(tmp_path_factory.mktemp("server"), 1) as (server,):
-        server.raft.read_index(WAIT_TIMEOUT).result()
         yield server
 
 

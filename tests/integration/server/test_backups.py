@@ -125,7 +125,6 @@ def test_follower_redirects_a_restore_to_the_leader(leader, follower):
 
 def test_restore_during_a_membership_change_is_retryable(tmp_path, capsys):
     with running(tmp_path) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
         first, second = (one.raft for one in servers if one is not leader)
         send_http(leader, "PUT", "/v1/keys/colour", b"red")

@@ -68,7 +68,7 @@ def reads(server, tls, timeout=WAIT_TIMEOUT):
 
 def joining(tmp_path, target, tls):
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    options = {"address": address, "clients": "127.0.0.1:0", "config": config(1.0)}
+    options = {"address": address, "clients": "127.0.0.1:0", "config": config()}
     return Server(tmp_path / "new", id="new", join=target, tls=tls, **options)
 
 
@@ -112,13 +112,12 @@ def test_a_member_joins_through_either_port_of_a_cluster_with_a_client_ca(tmp_pa
 def test_a_reader_cannot_join(tmp_path, members, clients, separate, port, caplog):
     tls = members.tls("n1", client_ca=clients.file if separate else None)
     dashboard = Tls.from_files(*(clients if separate else members).issue("dashboard"), members.file)
-    with running(tmp_path, 1, tls=tls, rights=READER) as (server,):
-        server.raft.wait_for_leader(WAIT_TIMEOUT)
-        with joining(
-            tmp_path, server.clients if port == "client" else server.raft.status().address, dashboard
-        ):
-            eventually(lambda: "new failed to join" in caplog.text, "the request is rejected")
-            assert not is_member(server, "new")
+    with (
+        running(tmp_path, 1, tls=tls, rights=READER) as (server,),
+        joining(tmp_path, server.clients if port == "client" else server.raft.status().address, dashboard),
+    ):
+        eventually(lambda: "new failed to join" in caplog.text, "the request is rejected")
+        assert not is_member(server, "new")
 
 
 def test_the_client_ca_is_reloaded_and_never_reaches_the_member_port(tmp_path, members, clients):

@@ -251,7 +251,7 @@ def test_backup_of_a_custom_state_machine(cli, tmp_path, has_store):
         address=address,
         clients="127.0.0.1:0",
         bootstrap={"n1": address},
-        config=replace(config(1.0), max_command_bytes=2000),
+        config=replace(config(), max_command_bytes=2000),
         fsm=Orders(),
         store=has_store,
     ) as server:

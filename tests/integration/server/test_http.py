@@ -8,7 +8,6 @@ import resource
 import socket
 import subprocess
 import threading
-import time
 from contextlib import suppress
 from http.client import HTTPResponse
 
@@ -26,7 +25,6 @@ from tests.support.http_clusters import any_follower, running, send_http
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 
@@ -185,12 +183,12 @@ def put_head(key, *headers):
     return "\r\n".join([f"PUT /v1/keys/{key} HTTP/1.1", "Host: localhost", *headers, "", ""]).encode()
 
 
-def test_oversized_body_is_rejected_before_it_is_received(server):
-    began = time.monotonic()
+def test_oversized_body_is_rejected_before_it_is_received(server, monkeypatch):
+    # Neither body ever ends, so a server that waited for it would never respond.
+    monkeypatch.setattr("pyraft.server.http.messages._BODY_SECONDS", 3600.0)
     assert b" 413 " in raw(server, put_head("big", f"Content-Length: {1 << 30}"))
     chunk = b"100000\r\n" + bytes(1 << 20) + b"\r\n"
     assert b" 413 " in raw(server, put_head("big", "Transfer-Encoding: chunked") + chunk * 5)
-    assert time.monotonic() - began < WAIT_TIMEOUT / 2
     assert send_http(server, "GET", "/v1/keys/big").status == 404
 
 
@@ -387,10 +385,8 @@ def test_client_that_stops_reading_is_disconnected(server, monkeypatch):
         sock.connect((host, int(port)))
         request = b"GET /v1/keys/slow HTTP/1.1\r\nHost: localhost\r\n\r\n"
         sock.sendall(request * 20)
-        eventually(
-            lambda: sock.getsockname() in {one.client for one in open_connections(server)},
-            "the connection is accepted",
-        )
+        with suppress(ConnectionResetError):  # Either outcome shows that the connection was accepted.
+            sock.recv(1, socket.MSG_PEEK)
         name = sock.getsockname()
         eventually(
             lambda: name not in {one.client for one in open_connections(server)}, "the connection is closed"

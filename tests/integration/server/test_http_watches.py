@@ -117,7 +117,6 @@ def test_event_id_from_another_history_yields_a_full_snapshot(server):
 def test_watch_ahead_of_a_stopped_member_is_not_flooded_with_keepalives(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "_DISCONNECT_DELAY", 3600.0)
     with running(tmp_path, 1) as (server,):
-        eventually(lambda: server.raft.leader_id, "the server is the leader")
         server.raft.shutdown().result()
         source = EventSource(server, "w/", "1000000")
         while source.lines.readline() != b": still here\n":

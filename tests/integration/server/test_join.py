@@ -30,7 +30,7 @@ def retry_often(monkeypatch):
 
 def member(root, id, join, port):
     return Server(
-        root / id, id=id, address=f"127.0.0.1:{port}", clients="127.0.0.1:0", join=join, config=config(1.0)
+        root / id, id=id, address=f"127.0.0.1:{port}", clients="127.0.0.1:0", join=join, config=config()
     )
 
 
@@ -66,7 +66,7 @@ def test_joining_with_a_data_directory_of_another_cluster_is_reported(tmp_path, 
         address=f"127.0.0.1:{own}",
         clients="127.0.0.1:0",
         bootstrap={"n2": f"127.0.0.1:{own}"},
-        config=config(1.0),
+        config=config(),
     ) as other:
         again = Server(
             tmp_path / "old" / "n1",
@@ -74,7 +74,7 @@ def test_joining_with_a_data_directory_of_another_cluster_is_reported(tmp_path, 
             address=address,
             clients="127.0.0.1:0",
             join=other.clients if port == "clients" else f"127.0.0.1:{own}",
-            config=config(1.0),
+            config=config(),
         )
         with again:
             eventually(
@@ -118,7 +118,7 @@ def test_joining_with_a_copied_id_and_address_does_not_remove_the_member(tmp_pat
             advertise=address,
             clients="127.0.0.1:0",
             join=next(one.clients for one in servers if one is not first),
-            config=config(1.0),
+            config=config(),
         ) as copy:
             eventually(
                 lambda: "If its command line was copied" in str(copy._join_problem), "the problem is reported"
@@ -140,7 +140,7 @@ def test_server_joins_over_tls_through_either_port(tmp_path, port):
             clients="127.0.0.1:0",
             join=where,
             tls=tls,
-            config=config(1.0),
+            config=config(),
         ) as second:
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
@@ -231,6 +231,7 @@ def test_invalid_join_host_name_is_rejected_immediately(tmp_path):
         member(tmp_path, "n1", "db..example:7000", 7000)
 
 
+@pytest.mark.usefixtures("specific_timeouts")
 def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
     missing, own = free_ports(2)
     with member(tmp_path, "n2", f"127.0.0.1:{missing}", own) as server:
@@ -255,7 +256,6 @@ def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
 
 def test_membership_can_be_changed_through_any_member(tmp_path):
     with running(tmp_path, 2) as (first, second):
-        eventually(lambda: first.raft.leader_id and second.raft.leader_id, "both servers know the leader")
         follower = first if first.raft.leader_id != "n1" else second
         id, address = follower.raft.status().id, follower.raft.status().address
         assert send_http(follower, "PUT", f"/v1/members/{id}?vote=false", address).status == 204

@@ -27,7 +27,7 @@ class BlockingStore(Store):
 
 def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
     store, members = BlockingStore(), {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
-    few = replace(config(1.0), max_proposals=1, max_uncommitted_entries=1)
+    few = replace(config(), max_proposals=1, max_uncommitted_entries=1)
     with Server(
         tmp_path,
         id="n1",

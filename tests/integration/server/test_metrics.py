@@ -27,7 +27,6 @@ DOCS = Path(__file__).parents[3] / "docs"
 def servers(tmp_path, http_path):
     """A new cluster for each test, because its counters cannot be reset."""
     with running(tmp_path, size=2) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
 
 

@@ -25,7 +25,6 @@ ROUTES = [
 @pytest.fixture(scope="module")
 def server(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("server"), 1) as (server,):
-        server.raft.read_index(WAIT_TIMEOUT).result()
         yield server
 
 
@@ -120,6 +119,7 @@ def test_alone_is_a_boolean(server):
     assert send_http(server, "GET", "/v1/status?alone=perhaps").status == 400
 
 
+@pytest.mark.usefixtures("specific_timeouts")
 def test_watch_with_a_timeout_fails_without_a_leader(tmp_path):
     with running(tmp_path, 2) as (first, second):
         second.stop()

@@ -211,7 +211,7 @@ def test_watch_on_a_quiet_prefix_of_a_busy_store_receives_keepalives(server, mon
         monkeypatch.setattr(watching.Watches, "serve", lambda *arguments: serve(*arguments[:4]))
     with closing(Stream(server, "quiet")) as stream, ThreadPoolExecutor(1) as reader:
         received = reader.submit(lambda: [b": still here\n" in stream.response for _ in range(2)])
-        deadline = time.monotonic() + 5
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while not received.done() and time.monotonic() < deadline:
             server.raft.apply(commands.write({"busy": b"1"})).result(WAIT_TIMEOUT)
         assert received.result(0) == [True, True]

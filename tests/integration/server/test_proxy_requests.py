@@ -18,7 +18,6 @@ from tests.support.http_clusters import running, send_http
 @pytest.fixture(scope="module")
 def server(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("server"), 1) as (server,):
-        server.raft.read_index(WAIT_TIMEOUT).result()
         yield server
 
 

@@ -21,7 +21,6 @@ def test_failed_write_is_freed_without_a_garbage_collection(tmp_path, monkeypatc
         close(request)
 
     with running(tmp_path, 1) as (server,):
-        server.raft.read_index(WAIT_TIMEOUT).result()
         monkeypatch.setattr(Request, "close", record)
         gc.disable()
         try:

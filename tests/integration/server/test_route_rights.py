@@ -9,7 +9,7 @@ import pytest
 
 from pyraft import Client, ConfigError
 from pyraft.server import AccessList
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running, send_http
 
 RIGHTS = ["read", "write", "admin"]
@@ -20,7 +20,6 @@ RIGHTS = ["read", "write", "admin"]
 def server(tmp_path_factory):
     rights = AccessList([(right, right, sha256(right.encode()).hexdigest()) for right in RIGHTS])
     with running(tmp_path_factory.mktemp("server"), size=1, rights=rights) as (server,):
-        eventually(lambda: server.raft.leader_id, "a leader is elected")
         yield server
 
 

@@ -16,13 +16,12 @@ from pyraft.server.http.messages import MemoryBudget
 from pyraft.store import commands, encode_call, extensions, read_answer
 from pyraft.store.codec import pack, unpack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import agreed_leader, any_follower, running, send_http
 
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         # Reads report index 0 until the store has applied a command.
         assert send_http(servers[0], "PUT", "/v1/keys/first", b"").status == 204
         yield servers
@@ -30,8 +29,7 @@ def servers(tmp_path_factory, http_path):
 
 @pytest.fixture(params=["leader", "follower"])
 def server(servers, request):
-    leads = [server for server in servers if server.raft.leader_id == server.raft.status().id]
-    return leads[0] if request.param == "leader" else next(one for one in servers if one not in leads)
+    return agreed_leader(servers) if request.param == "leader" else any_follower(servers)
 
 
 def open_session(server, ttl=30):
@@ -264,7 +262,6 @@ class Accounts(Replicated):
 
 def test_commands_and_queries_of_a_replicated_class(tmp_path):
     with running(tmp_path, size=1, fsm=Accounts()) as (server,):
-        eventually(lambda: server.raft.leader_id, "the server is the leader")
         session = open_session(server)
         deposit = encode_call(Accounts.deposit, "ann", 5)
         assert values(do(server, session, 1, 1, deposit, deposit)) == [5, 10]
@@ -296,7 +293,6 @@ class BlockingFsm(FSM):
 def test_slow_command_times_out_and_a_retry_returns_its_result(tmp_path):
     fsm = BlockingFsm()
     with running(tmp_path, size=1, fsm=fsm) as (server,):
-        eventually(lambda: server.raft.leader_id, "the server is the leader")
         session = open_session(server)
         command = pack([1, 1, 1, [b"four"]])
         assert send_http(server, "POST", f"/v1/sessions/{session}?timeout=0.1", command).status == 504
@@ -312,7 +308,6 @@ def test_read_only_token_cannot_open_a_session(tmp_path):
 
     digests = [(right, right, hashlib.sha256(right.encode()).hexdigest()) for right in ("read", "write")]
     with running(tmp_path, size=1, rights=Rights(digests)) as (server,):
-        eventually(lambda: server.raft.leader_id, "the server is the leader")
         reads = pack([1, 0.0, 0, [["get", "a"]]])
         for right, allowed in (("read", 403), ("write", 200)):
             asked = {"Authorization": f"Bearer {right}"}
@@ -323,7 +318,6 @@ def test_read_only_token_cannot_open_a_session(tmp_path):
 
 def test_sessions_beyond_the_limit_are_rejected(tmp_path):
     with running(tmp_path, size=1) as (server,):
-        eventually(lambda: server.raft.leader_id, "the server is the leader")
         from pyraft import Log
 
         server.raft.apply_log(Log(extensions=extensions.set_limit("sessions", 1))).result(WAIT_TIMEOUT)

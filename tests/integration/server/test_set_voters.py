@@ -8,7 +8,7 @@ from pyraft import ConfigError, Replicated
 from pyraft.cli import main
 from pyraft.server import Server
 from tests.support.clusters import eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
 from tests.support.ports import free_ports
 
 
@@ -44,10 +44,22 @@ def test_a_malformed_list_is_a_usage_error(server, voters):
     assert main(["members", "set", voters, "--servers", server.clients]) == 2
 
 
+@pytest.mark.usefixtures("specific_timeouts")
 def test_an_unreachable_server_is_named(server, capsys):
     (port,) = free_ports(1)
     assert (
-        main(["members", "set", f"n2=127.0.0.1:{port}", "--servers", server.clients, "--timeout", "1"]) == 3
+        main(
+            [
+                "members",
+                "set",
+                f"n2=127.0.0.1:{port}",
+                "--servers",
+                server.clients,
+                "--timeout",
+                str(SHORT_TIMEOUT),
+            ]
+        )
+        == 3
     )
     assert f"n2 (127.0.0.1:{port}) is unreachable" in capsys.readouterr().err
 

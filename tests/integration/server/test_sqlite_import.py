@@ -43,7 +43,7 @@ def application(path):
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Cluster(root=tmp_path, fsm=lambda: Sessions(Orders(), store=True), settings=config(1.0)) as cluster:
+    with Cluster(root=tmp_path, fsm=lambda: Sessions(Orders(), store=True), settings=config()) as cluster:
         enable_store(cluster.start().leader().raft)
         yield cluster
 
@@ -209,6 +209,5 @@ def test_command_imports_while_a_client_keeps_its_lock(tmp_path, path):
 @pytest.mark.slow
 def test_command_names_the_state_machine_that_cannot_import(tmp_path, path, capsys):
     with running(tmp_path, size=1) as (server,):
-        server.raft.read_index(WAIT_TIMEOUT).result()
         assert main(["restore", "--yes", "--servers", server.clients, str(path)]) != 0
     assert "is Store, not an SqliteFSM" in capsys.readouterr().err

@@ -101,6 +101,7 @@ def test_read_overtaken_by_a_staged_restore_is_retried(staged, read, monkeypatch
     staged.end()
 
 
+@pytest.mark.usefixtures("specific_timeouts")
 def test_read_that_times_out_during_a_restore_reports_the_reason(staged, monkeypatch):
     fresh = staged.server._app.gateway.refresh()
     fresh.result(WAIT_TIMEOUT)

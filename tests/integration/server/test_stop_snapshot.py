@@ -7,10 +7,11 @@ from dataclasses import make_dataclass
 
 import pytest
 
-from pyraft import FSM, Config, FSMSnapshot, Replicated, command
+from pyraft import FSM, FSMSnapshot, Replicated, command
 from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config
+from tests.support.http_clusters import SHORT_TIMEOUT, agreed_leader
 from tests.support.ports import free_addresses
 
 
@@ -38,23 +39,20 @@ class Written(FSMSnapshot):
 
 def serve(home, fsm, id="n1", members=None, **settings):
     members = members or {id: free_addresses(1)[0]}
-    options = {"address": members[id], "bootstrap": members, "config": Config(**settings)}
+    options = {"address": members[id], "bootstrap": members, "config": config(**settings)}
     return Server(home / id, id=id, clients="127.0.0.1:0", fsm=fsm, **options)
-
-
-def leader_of(*servers):
-    return eventually(lambda: next((s for s in servers if s.raft.state.name == "LEADER"), None), "a leader")
 
 
 def snapshots(directory):
     return [meta.index for meta in FileSnapshotStore(directory, read_only=True).list()]
 
 
-def test_follower_includes_what_is_committed_and_applies_nothing_after_its_snapshot(tmp_path):
+def test_follower_includes_what_is_committed_and_applies_nothing_after_its_snapshot(tmp_path, monkeypatch):
+    monkeypatch.setattr("pyraft.server.server._CATCH_UP_SECONDS", WAIT_TIMEOUT)
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
         servers = [stack.enter_context(serve(tmp_path, Count(), id, members)) for id in members]
-        leader = leader_of(*servers)
+        leader = agreed_leader(servers)
         follower = next(server for server in servers if server is not leader)
 
         def write():
@@ -76,8 +74,8 @@ def test_server_stops_without_a_snapshot_that_does_not_succeed(tmp_path, caplog,
     faults = {"fails": lambda: 1 / 0, "capture hangs": released.wait}
     fsm.snapshot = faults.get(fault, lambda: Written(released.wait))
     try:
-        with serve(tmp_path, fsm, shutdown_grace=0.5) as server:
-            leader_of(server).raft.apply(b"x").result(WAIT_TIMEOUT)
+        with serve(tmp_path, fsm, shutdown_grace=SHORT_TIMEOUT) as server:
+            agreed_leader([server]).raft.apply(b"x").result(WAIT_TIMEOUT)
             server.stop()
         assert caplog.text.count("stopping without a snapshot") == 1
         assert not snapshots(tmp_path / "n1")

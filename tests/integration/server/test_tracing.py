@@ -115,7 +115,6 @@ def main(folder: Path) -> None:
         return [[span.name, by_id.get(span.parent.span_id) if span.parent else None] for span in found()]
 
     with running(folder) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         with Client([server.clients for server in servers]) as client:
             client.put("untraced", b"1").result()
             caller = trace.SpanContext(

@@ -6,14 +6,13 @@ import pytest
 
 from pyraft.cli import main
 from tests.support.clusters import eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
 
 
 @pytest.fixture
 def one_is_down(tmp_path):
     """The leader, a running follower, and the id of the stopped follower."""
     with running(tmp_path) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         by_id = {server.raft.status().id: server for server in servers}
         leader = by_id.pop(servers[0].raft.leader_id)
         (_, follower), (down, stopped) = by_id.items()
@@ -27,14 +26,15 @@ def one_is_down(tmp_path):
 
 
 @pytest.mark.parametrize("verb", ["remove", "demote"])
+@pytest.mark.usefixtures("specific_timeouts")
 def test_removal_or_demotion_that_would_lose_quorum_is_rejected(one_is_down, capsys, verb):
     leader, follower, down = one_is_down
     id = follower.raft.status().id
 
     def change(*typed):
-        return main(["members", *typed, "--servers", leader.clients, "--timeout", "0.5"])
+        return main(["members", *typed, "--servers", leader.clients])
 
-    assert change(verb, id) == 3
+    assert change(verb, id, "--timeout", str(SHORT_TIMEOUT)) == 3
     message = capsys.readouterr().err
     assert f"cannot {verb} voter {id}: the cluster would lose quorum" in message
     assert f"unreachable: {down})" in message and f"`pyraft members remove {down}`" in message
@@ -75,7 +75,6 @@ def test_removal_succeeds_although_the_leaders_response_is_lost(tmp_path, monkey
 
 def test_last_voter_cannot_be_removed_or_demoted(tmp_path, capsys):
     with running(tmp_path, 1) as (alone,):
-        eventually(lambda: alone.raft.leader_id, "the server is the leader")
         for verb in ("remove", "demote"):
             assert main(["members", verb, "n1", "--servers", alone.clients]) == 2
             assert "voter" in capsys.readouterr().err

@@ -13,7 +13,7 @@ from pyraft import ConfigError, Replicated, command
 from pyraft.cli.main import main
 from pyraft.server import AccessList, Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import agreed_leader, running, send_http
 from tests.support.ports import free_ports
 
 
@@ -85,7 +85,7 @@ def test_a_changed_replay_is_reported_until_it_is_accepted(tmp_path, capsys):
     members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
 
     def start(stack, root, code, ids):
-        options = {"clients": "127.0.0.1:0", "bootstrap": members, "config": config(1.0)}
+        options = {"clients": "127.0.0.1:0", "bootstrap": members, "config": config()}
         return [
             stack.enter_context(Server(root / id, id=id, address=members[id], fsm=code(), **options))
             for id in ids
@@ -96,6 +96,7 @@ def test_a_changed_replay_is_reported_until_it_is_accepted(tmp_path, capsys):
 
     with ExitStack() as stack:
         servers = start(stack, tmp_path, Notes, members)
+        agreed_leader(servers)
         with servers[0].client(timeout=WAIT_TIMEOUT) as client:
             for _ in range(5):
                 client.call(Notes.add, "tea").result()
@@ -106,8 +107,7 @@ def test_a_changed_replay_is_reported_until_it_is_accepted(tmp_path, capsys):
 
     with ExitStack() as stack:
         servers = start(stack, tmp_path, Shouted, ["n1", "n2"])
-        for server in servers:
-            server.raft.read_index(WAIT_TIMEOUT).result()
+        agreed_leader(servers)
         code, text = run("status")
         assert code == 5 and "n1 and n2 replayed the log with different results" in text
         status = send_http(servers[1], "GET", "/v1/status").json

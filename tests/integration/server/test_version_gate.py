@@ -148,9 +148,7 @@ def test_restarted_directory_keeps_the_rollback_period(tmp_path, monkeypatch):
             server.client().put("a", b"1").result()
             address = server.raft.status().address
 
-    with Server(
-        tmp_path / "n1", id="n1", address=address, clients="127.0.0.1:0", config=config(1.0)
-    ) as server:
+    with Server(tmp_path / "n1", id="n1", address=address, clients="127.0.0.1:0", config=config()) as server:
         server.client().put("a", b"2").result()
 
         assert server.fsm.cluster_version == 1
