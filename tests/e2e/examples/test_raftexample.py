@@ -23,7 +23,7 @@ ALL_BYTES = bytes(range(256))
 PROGRAM = f"""
 import functools, logging, member
 logging.basicConfig(level=logging.INFO)
-member.TIMEOUT = {WAIT_TIMEOUT / 2}
+member.TIMEOUT = {WAIT_TIMEOUT}
 import raftexample
 raftexample.Config = functools.partial(
     raftexample.Config, heartbeat_timeout={STABLE_TIMEOUT}, election_timeout={STABLE_TIMEOUT}

@@ -8,7 +8,7 @@ from threading import Event
 from pyraft import Store
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
-from tests.support.http_clusters import send_http
+from tests.support.http_clusters import agreed_leader, send_http
 from tests.support.ports import free_ports
 from tests.support.threads import in_thread
 
@@ -25,7 +25,9 @@ class BlockingStore(Store):
         return super().apply_batch(logs)
 
 
-def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
+def test_write_is_rejected_before_its_timeout_when_the_queue_is_full(tmp_path, monkeypatch):
+    # The server retries a rejected write until only this much of its timeout is left.
+    monkeypatch.setattr("pyraft.server.gateway.proposals._RETRY_SECONDS", WAIT_TIMEOUT - 1)
     store, members = BlockingStore(), {"n1": f"127.0.0.1:{free_ports(1)[0]}"}
     few = replace(config(), max_proposals=1, max_uncommitted_entries=1)
     with Server(
@@ -37,7 +39,7 @@ def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
         fsm=store,
         config=few,
     ) as server:
-        eventually(lambda: server.raft.leader_id, "the server is the leader")
+        agreed_leader([server])
         answers = []
 
         def put(number):

@@ -63,6 +63,7 @@ def test_follower_includes_what_is_committed_and_applies_nothing_after_its_snaps
         write()
         committed = leader.fsm.fsm.last
         follower.stop()
+        monkeypatch.undo()  # The last server to stop has no quorum to catch up with.
 
         (index,) = snapshots(tmp_path / follower.raft.status().id)
         assert committed == follower.fsm.fsm.last <= index < leader.fsm.fsm.last
