@@ -10,9 +10,6 @@ from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually, settle
 from tests.support.ports import free_ports
 
-SHORT_TIMEOUT = 1.2
-"""Seconds for a timeout that a test lets expire, but only after an exchange that a stall may delay."""
-
 
 @contextmanager
 def running(root, size=3, each=lambda id: {}, **options):

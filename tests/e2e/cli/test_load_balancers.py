@@ -15,8 +15,8 @@ import pytest
 from pyraft import Client
 from pyraft.cli import cluster, main
 from pyraft.server.http import backup
-from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, agreed_leader, running, send_http
+from tests.support.clusters import EXPIRING_TIMEOUT, STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import agreed_leader, running, send_http
 from tests.support.http_proxies import BODIES, NormalizingProxy, Proxy
 from tests.support.ports import free_ports
 
@@ -131,7 +131,7 @@ def test_a_write_whose_response_is_lost_is_applied_once_and_succeeds(follower, i
 def test_the_outcome_is_unknown_if_every_response_is_lost(leader):
     with LosingProxy(leader).running() as proxy:
         proxy.errors = itertools.repeat((503, BODIES["imitation"]))
-        assert proxy.run("add", "unknown", "--timeout", str(SHORT_TIMEOUT)) == 4
+        assert proxy.run("add", "unknown", "--timeout", str(EXPIRING_TIMEOUT)) == 4
     assert value_of(leader, "unknown") == b"1"
 
 
@@ -218,7 +218,7 @@ def test_backup_fails_if_the_server_pauses_during_the_transfer(leader, tmp_path,
         b"HTTP/1.0 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body[:-5])
     ) as address:
         assert (
-            main(["backup", str(tmp_path / "file"), "--servers", address, "--timeout", str(SHORT_TIMEOUT)])
+            main(["backup", str(tmp_path / "file"), "--servers", address, "--timeout", str(EXPIRING_TIMEOUT)])
             == 3
         )
     assert "timed out" in capsys.readouterr().err

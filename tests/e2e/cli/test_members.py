@@ -6,8 +6,8 @@ import pytest
 
 from pyraft.cli import cluster, main
 from pyraft.server import Server
-from tests.support.clusters import config
-from tests.support.http_clusters import SHORT_TIMEOUT, agreed_leader
+from tests.support.clusters import EXPIRING_TIMEOUT, config
+from tests.support.http_clusters import agreed_leader
 from tests.support.ports import free_ports
 
 
@@ -38,14 +38,14 @@ def pair(tmp_path, capsys, monkeypatch):
 def test_add_reports_that_the_address_belongs_to_another_member(pair, monkeypatch):
     """The leader tries for ten election timeouts, which can exceed the CLI's default timeout."""
     _, members, change = pair
-    monkeypatch.setattr(cluster, "DEFAULT_SECONDS", SHORT_TIMEOUT)
+    monkeypatch.setattr(cluster, "DEFAULT_SECONDS", EXPIRING_TIMEOUT)
     address = members["n2"].replace("127.0.0.1", "localhost")
     stderr = change("add", "n3", address, code=3)
     assert f"expected n3 at {address}, but n2 responded" in stderr
     assert "Nothing was changed" in stderr
     monkeypatch.undo()  # The leader must still be trying when the next command times out.
     assert "`pyraft members` to check whether" in change(
-        "add", "n3", address, "--timeout", str(SHORT_TIMEOUT), code=4
+        "add", "n3", address, "--timeout", str(EXPIRING_TIMEOUT), code=4
     )
 
 

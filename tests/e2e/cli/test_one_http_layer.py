@@ -9,8 +9,8 @@ import pytest
 
 from pyraft import Client, OutcomeUnknownError
 from pyraft.cli import main
-from tests.support.clusters import WAIT_TIMEOUT
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT
+from tests.support.http_clusters import running
 from tests.support.http_proxies import BODIES, REFUSAL, Proxy, proxy
 from tests.support.ports import free_ports
 
@@ -63,7 +63,7 @@ def test_client_treats_an_imitated_rejection_as_an_unknown_outcome(tmp_path, sta
             client.put("opens the session", b"").result(WAIT_TIMEOUT)
             lossy.lost = status, BODIES["imitation"]
             with pytest.raises(OutcomeUnknownError):
-                client.with_timeout(SHORT_TIMEOUT).add("hits").result(WAIT_TIMEOUT)
+                client.with_timeout(EXPIRING_TIMEOUT).add("hits").result(WAIT_TIMEOUT)
             lossy.lost = None
             # Reusing the first command's number would return its stored result and drop this write.
             assert client.add("hits", 10).result(WAIT_TIMEOUT) == 11

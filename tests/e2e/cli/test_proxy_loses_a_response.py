@@ -8,7 +8,8 @@ import pytest
 
 from pyraft.cli import main
 from pyraft.server.http import protocol
-from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
+from tests.support.clusters import EXPIRING_TIMEOUT
+from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import BODIES, Proxy
 
 STATUSES = [200, 202, 302, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 421, 422, 429, 499]
@@ -83,7 +84,7 @@ def test_a_write_to_an_old_server_is_not_repeated_either(proxy, status):
 
 def test_a_server_with_too_many_connections_proves_that_it_rejected_the_write(server, monkeypatch, capsys):
     monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 0)
-    assert main(["add", "never", "--servers", server.clients, "--timeout", str(SHORT_TIMEOUT)]) == 3
+    assert main(["add", "never", "--servers", server.clients, "--timeout", str(EXPIRING_TIMEOUT)]) == 3
     assert "too many connections" in capsys.readouterr().err
 
 

@@ -15,8 +15,7 @@ from pyraft.cli.main import make_parser
 from pyraft.configuration import Configuration
 from pyraft.snapshots.backup_file import save_backup
 from pyraft.snapshots.base import SnapshotMeta
-from tests.support.clusters import WAIT_TIMEOUT
-from tests.support.http_clusters import SHORT_TIMEOUT
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT
 from tests.support.http_proxies import REFUSAL, proxy
 from tests.support.ports import free_ports
 
@@ -60,7 +59,7 @@ def test_backup_truncated_by_a_proxy_is_discarded(whole, tmp_path, capsys):
 def test_a_read_reports_the_title_of_a_proxys_error_page(capsys):
     page = b"<html>\r\n<head><title>502 Bad Gateway</title></head>\r\n<body></body>\r\n</html>"
     with proxy(502, body=page, kind="text/html") as address:
-        assert main(["list", "--servers", address, "--timeout", str(SHORT_TIMEOUT)]) == 3
+        assert main(["list", "--servers", address, "--timeout", str(EXPIRING_TIMEOUT)]) == 3
     assert capsys.readouterr().err == "pyraft: status 502 (502 Bad Gateway)\n"
 
 
@@ -102,11 +101,11 @@ def test_terminal_escapes_in_responses_are_escaped(capsys):
 
 @pytest.mark.parametrize("status", [401, 403, 405, 421])
 def test_denial_by_one_member_is_not_final_while_another_has_no_leader(status, capsys, monkeypatch):
-    monkeypatch.setattr("pyraft.cli.cluster._MIN_PROBE_SECONDS", SHORT_TIMEOUT)
+    monkeypatch.setattr("pyraft.cli.cluster._MIN_PROBE_SECONDS", EXPIRING_TIMEOUT)
     with proxy(status, body=REFUSAL) as other, proxy(503, 503, 204, body=REFUSAL) as electing:
         assert main(["put", "colour", "red", "--servers", f"{other},{electing}"]) == 0
     with proxy(status, body=REFUSAL) as other, proxy(503, body=REFUSAL) as electing:
-        arguments = ["--servers", f"{other},{electing}", "--timeout", str(SHORT_TIMEOUT)]
+        arguments = ["--servers", f"{other},{electing}", "--timeout", str(EXPIRING_TIMEOUT)]
         assert main(["put", "colour", "red", *arguments]) == 3
     assert f"{other}: it says no" in capsys.readouterr().err
 

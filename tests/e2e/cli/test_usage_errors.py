@@ -16,17 +16,18 @@ from pyraft.cli.main import make_parser
 from pyraft.cli.process import ensure_temp_dir
 from pyraft.server import Rights
 from tests.support.certificates import make_tls
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT
+from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
 
 def test_connecting_to_the_member_port_is_diagnosed(tmp_path, capsys):
     with running(tmp_path, 1) as (server,):
         address = server.raft.status().address
-        assert main(["get", "x", "--servers", address, "--timeout", str(SHORT_TIMEOUT)]) == 3
+        assert main(["get", "x", "--servers", address, "--timeout", str(EXPIRING_TIMEOUT)]) == 3
         assert "its client port and not its member port" in capsys.readouterr().err
         with (
-            Client(address, timeout=SHORT_TIMEOUT) as client,
+            Client(address, timeout=EXPIRING_TIMEOUT) as client,
             pytest.raises(NotAppliedError, match="member port"),
         ):
             client.put("x", b"1").result()
@@ -35,14 +36,14 @@ def test_connecting_to_the_member_port_is_diagnosed(tmp_path, capsys):
 def test_tls_mismatch_is_diagnosed_in_both_directions(tmp_path, capsys):
     tls = make_tls(tmp_path, "cluster")
     with running(tmp_path / "with", 1, tls=tls) as (server,):
-        assert main(["get", "x", "--servers", server.clients, "--timeout", str(SHORT_TIMEOUT)]) == 3
+        assert main(["get", "x", "--servers", server.clients, "--timeout", str(EXPIRING_TIMEOUT)]) == 3
         assert "see --ca" in capsys.readouterr().err
     with running(tmp_path / "without", 1) as (server,):
         arguments = [
             "--servers",
             server.clients,
             "--timeout",
-            str(SHORT_TIMEOUT),
+            str(EXPIRING_TIMEOUT),
             "--ca",
             str(tmp_path / "ca.pem"),
         ]

@@ -13,8 +13,8 @@ from pyraft.server import Server
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
 from pyraft.transport import tls as certificates
 from tests.support.authorities import Authority
-from tests.support.clusters import WAIT_TIMEOUT
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT
+from tests.support.http_clusters import running
 from tests.support.tokens import RIGHTS
 
 
@@ -37,7 +37,7 @@ def test_a_client_needs_only_the_ca_and_a_token(tmp_path, trust):
             assert client.get("colour").result().value == b"red"
             client.lock("jobs").acquire().result()
         with (
-            Client(server.clients, tls=trust(other.file), token="secret", timeout=SHORT_TIMEOUT) as client,
+            Client(server.clients, tls=trust(other.file), token="secret", timeout=EXPIRING_TIMEOUT) as client,
             pytest.raises(RaftError, match="certificate"),
         ):
             client.get("colour").result()

@@ -13,8 +13,8 @@ from pyraft.server import reload
 from pyraft.transport import Tls
 from pyraft.transport import tls as certificates
 from tests.support.certificates import make_tls
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running
 
 FILES = ("cert.pem", "key.pem", "ca.pem")
 
@@ -64,7 +64,7 @@ def test_command_with_rejected_certificate_is_not_applied(cert_dirs, capsys):
             "--ca",
             str(home / "first" / "ca.pem"),
             "--timeout",
-            str(SHORT_TIMEOUT),
+            str(EXPIRING_TIMEOUT),
         ]
         foreign = [
             "--certificate",
@@ -78,7 +78,7 @@ def test_command_with_rejected_certificate_is_not_applied(cert_dirs, capsys):
                 assert "may require a different client certificate" in capsys.readouterr().err
         foreign_tls = Tls(other.certificate, other.private_key, tls.ca)
         with (
-            Client(server.clients, tls=foreign_tls, timeout=SHORT_TIMEOUT) as client,
+            Client(server.clients, tls=foreign_tls, timeout=EXPIRING_TIMEOUT) as client,
             pytest.raises(NotAppliedError, match="may require a different client certificate"),
         ):
             client.put("x", b"1").result()

@@ -29,8 +29,8 @@ from pyraft import (
 from pyraft.client.reads import checked_max_age
 from pyraft.server import Rights
 from tests.support.certificates import make_tls
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
 ODD_KEYS = [
@@ -277,7 +277,7 @@ def test_invalid_settings_are_rejected(settings):
 
 
 def test_calls_time_out_as_not_applied_when_no_server_is_running():
-    with Client([f"127.0.0.1:{port}" for port in free_ports(2)], timeout=SHORT_TIMEOUT) as client:
+    with Client([f"127.0.0.1:{port}" for port in free_ports(2)], timeout=EXPIRING_TIMEOUT) as client:
         writes = [client.put("x", b"1"), client.add("y"), client.update("z", lambda old: b"")]
         with pytest.raises(NotAppliedError, match="refused"):
             writes[0].result(WAIT_TIMEOUT)
@@ -293,7 +293,7 @@ def test_write_is_not_applied_if_opening_the_session_times_out(monkeypatch):
         monkeypatch.setattr(f"pyraft.client.{module}._GRACE", WAIT_TIMEOUT)
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=SHORT_TIMEOUT) as client,
+        Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=EXPIRING_TIMEOUT) as client,
     ):
         write, read = client.put("x", b"1"), client.get("x")
         # Only the request to open a session was sent, so the write cannot have been applied.

@@ -13,8 +13,7 @@ from pyraft import (
     StateFullError,
 )
 from pyraft.store.codec import pack
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.scripted_http import Mock, commands_sent, opened
 from tests.support.serve_processes import servers  # noqa: F401  (a fixture)
 
@@ -53,7 +52,7 @@ def test_timed_out_command_has_unknown_outcome_and_is_not_resent():
     mock = Mock(answer)
     with mock.running() as address, Client(address, timeout=WAIT_TIMEOUT, follow=False) as client:
         with pytest.raises(OutcomeUnknownError):
-            client.with_timeout(SHORT_TIMEOUT).put("first", b"1").result(WAIT_TIMEOUT)
+            client.with_timeout(EXPIRING_TIMEOUT).put("first", b"1").result(WAIT_TIMEOUT)
         eventually(lambda: len(commands_sent(mock)) > 1, "the sequence number is consumed")
         assert client.put("second", b"2").result(WAIT_TIMEOUT) == 7
     first, then, *_ = commands_sent(mock)
@@ -123,7 +122,7 @@ def test_rejected_command_is_reported_as_not_applied():
 
     with (
         Mock(answer).running() as address,
-        Client(address, timeout=SHORT_TIMEOUT) as client,
+        Client(address, timeout=EXPIRING_TIMEOUT) as client,
     ):
         # A command that is in flight when its timeout expires has an unknown outcome, so try several times.
         errors = (client.put("x", b"1").exception(WAIT_TIMEOUT) for _ in range(20))
@@ -182,7 +181,7 @@ def test_client_opens_a_new_session_after_the_previous_one_ends():
 def test_calls_time_out_when_responses_are_not_in_pyraft_format():
     with (
         Mock(lambda *request: (200, b"<html>")).running() as address,
-        Client(address, timeout=SHORT_TIMEOUT) as client,
+        Client(address, timeout=EXPIRING_TIMEOUT) as client,
     ):
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError), match=r"not in pyraft's format|not applied"):

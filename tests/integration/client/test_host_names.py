@@ -10,8 +10,8 @@ from pyraft import Client, ReadTimeoutError
 from pyraft.cli.main import main
 from pyraft.server import Server
 from tests.support.certificates import make_tls
-from tests.support.clusters import WAIT_TIMEOUT, config, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.slow
@@ -73,7 +73,7 @@ def test_a_new_connection_needs_no_dns(dns, server, outage, request):
 def test_the_error_blames_dns(dns):
     dns["db.localhost"] = no_answer
     with (
-        Client("db.localhost:1", timeout=SHORT_TIMEOUT) as client,
+        Client("db.localhost:1", timeout=EXPIRING_TIMEOUT) as client,
         pytest.raises(ReadTimeoutError, match="DNS lookup"),
     ):
         client.get("a").result()

@@ -13,8 +13,7 @@ from pyraft.client.http.connection import Connection, FramingError
 from pyraft.client.http.transport import Endpoint, HttpRequest, SocketTransport
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.runtime import ThreadRuntime
-from tests.support.clusters import eventually
-from tests.support.http_clusters import SHORT_TIMEOUT
+from tests.support.clusters import EXPIRING_TIMEOUT, eventually
 
 WAIT = 10.0
 GET = HttpRequest("GET", "/")
@@ -165,7 +164,7 @@ def test_a_response_that_trickles_in_cannot_extend_the_deadline():
         serving(trickle) as (transport, endpoint, _),
         pytest.raises(TransportError, match="timed out") as info,
     ):
-        transport.request(endpoint, GET, SHORT_TIMEOUT)
+        transport.request(endpoint, GET, EXPIRING_TIMEOUT)
     assert not isinstance(info.value, NotDeliveredError)
 
 

@@ -10,8 +10,7 @@ from pyraft.client.context import ClientRuntime
 from pyraft.client.http.endpoints import parse_endpoints
 from pyraft.client.http.transport import HttpRequest, SocketTransport
 from pyraft.errors import NotDeliveredError
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.scripted_http import Mock
 
 PROBE, WRITE = "/v1/health", "/write"
@@ -50,13 +49,13 @@ def test_a_forgotten_connection_is_replaced_before_the_request_is_sent():
 @pytest.mark.parametrize("slow", ["link", "handler"])
 def test_a_slow_connection_is_kept_and_a_busy_one_is_not_probed(slow, monkeypatch):
     if slow == "handler":  # The link is fast, so the probe gets only the minimum.
-        monkeypatch.setattr("pyraft.client.http.transport._MIN_PROBE_SECONDS", SHORT_TIMEOUT)
+        monkeypatch.setattr("pyraft.client.http.transport._MIN_PROBE_SECONDS", EXPIRING_TIMEOUT)
     else:  # Three round trips must outlast a stall.
         monkeypatch.setattr("pyraft.client.http.transport._BEYOND_PROXY_SECONDS", 0.7)
 
     def responds(paths):
         if slow == "link" or paths[1:] == [PROBE, WRITE]:
-            time.sleep(0.7 if slow == "link" else SHORT_TIMEOUT + 0.2)
+            time.sleep(0.7 if slow == "link" else EXPIRING_TIMEOUT + 0.2)
         return True
 
     with connected(responds) as (write, connections, _):

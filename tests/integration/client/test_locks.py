@@ -24,8 +24,8 @@ from pyraft import (
     WouldDeadlockError,
 )
 from pyraft.store.versions import QUEUE_BACKOFF, raise_version
-from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
+from tests.support.clusters import EXPIRING_TIMEOUT, STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 from tests.support.threads import in_thread
 
 
@@ -317,7 +317,7 @@ def test_releasing_a_lost_blocking_lock_raises(servers, clients):
 def test_unavailable_cluster_is_not_reported_as_a_taken_lock(tmp_path):
     with running(tmp_path, size=1) as (server,), Client(server.clients) as holder:
         holder.lock("taken").acquire().result()
-        with Client(server.clients, timeout=SHORT_TIMEOUT) as client:
+        with Client(server.clients, timeout=EXPIRING_TIMEOUT) as client:
             waiting = client.lock("taken").acquire(timeout=STABLE_TIMEOUT)
             eventually(lambda: client._grants._waiting, "the request is in the wait queue")
             client._context.session._transport.request = refuse_request

@@ -10,8 +10,8 @@ import pytest
 from pyraft import Client, ConfigError, NotAppliedError, ReadTimeoutError
 from pyraft.server import Rights
 from pyraft.store.codec import pack
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 from tests.support.scripted_http import Mock, commands_sent, opened
 
@@ -82,7 +82,7 @@ def test_client_retries_a_rejection_behind_a_load_balancer(status):
 def test_timeout_error_includes_the_rejection_while_a_member_is_down():
     unreachable = f"127.0.0.1:{free_ports(1)[0]}"
     rejecting = Mock(lambda *request: (401, b'{"error": "unknown caller"}'))
-    with rejecting.running() as address, Client([address, unreachable], timeout=SHORT_TIMEOUT) as client:
+    with rejecting.running() as address, Client([address, unreachable], timeout=EXPIRING_TIMEOUT) as client:
         for future, kind in ((client.put("x", b"1"), NotAppliedError), (client.get("x"), ReadTimeoutError)):
             with pytest.raises(kind, match="unknown caller"):
                 future.result(WAIT_TIMEOUT)

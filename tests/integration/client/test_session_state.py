@@ -31,8 +31,7 @@ from pyraft.client.recipes.grants import GrantState
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands
 from pyraft.store.codec import pack
-from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT
+from tests.support.clusters import EXPIRING_TIMEOUT, STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.scripted_http import Mock, commands_sent, opened
 from tests.support.threads import in_thread
 
@@ -506,7 +505,7 @@ def test_close_waits_only_briefly_for_an_unresponsive_server():
 def test_refused_connections_do_not_increase_the_attempt_timeout():
     """The next server may hang, and a longer timeout could let the session expire."""
     wire = RefusingTransport()
-    with Client.over(lambda: wire, ClientRuntime(), timeout=SHORT_TIMEOUT) as client:
+    with Client.over(lambda: wire, ClientRuntime(), timeout=EXPIRING_TIMEOUT) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError)):
                 future.result(WAIT_TIMEOUT)

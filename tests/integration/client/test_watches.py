@@ -14,8 +14,8 @@ from pyraft.server import Server
 from pyraft.server.http import watch as server_watch
 from pyraft.store import Changes, Entry
 from tests.support.certificates import make_tls
-from tests.support.clusters import eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running
+from tests.support.clusters import EXPIRING_TIMEOUT, eventually
+from tests.support.http_clusters import running
 
 
 def batch(index, puts=(), deletes=(), is_full=False):
@@ -84,14 +84,14 @@ def closed_port():
 
 
 def test_watch_with_a_wrong_port_warns_and_names_the_address(closed_port, caplog):
-    with Client(closed_port, timeout=SHORT_TIMEOUT) as client, client.watch("config/"):
+    with Client(closed_port, timeout=EXPIRING_TIMEOUT) as client, client.watch("config/"):
         warning = first_warning(caplog)
     assert "'config/'" in warning and closed_port in warning
 
 
 def test_mapping_that_cannot_load_names_the_address(closed_port):
     with (
-        Client(closed_port, timeout=SHORT_TIMEOUT) as client,
+        Client(closed_port, timeout=EXPIRING_TIMEOUT) as client,
         pytest.raises(ReadTimeoutError, match=closed_port),
     ):
         len(client.mapping("config/"))
@@ -100,7 +100,7 @@ def test_mapping_that_cannot_load_names_the_address(closed_port):
 def test_watch_with_tls_on_one_side_warns(tmp_path, caplog):
     with (
         running(tmp_path, size=1) as (server,),
-        Client(server.clients, timeout=SHORT_TIMEOUT, tls=make_tls(tmp_path, "ca")) as client,
+        Client(server.clients, timeout=EXPIRING_TIMEOUT, tls=make_tls(tmp_path, "ca")) as client,
         client.watch(),
     ):
         assert "TLS" in first_warning(caplog).partition("Last error")[2]
@@ -108,7 +108,7 @@ def test_watch_with_tls_on_one_side_warns(tmp_path, caplog):
 
 def test_watch_rejected_by_a_full_member_warns_once_and_recovers(tmp_path, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "pyraft.client")
-    with running(tmp_path, size=1) as (server,), Client(server.clients, timeout=SHORT_TIMEOUT) as client:
+    with running(tmp_path, size=1) as (server,), Client(server.clients, timeout=EXPIRING_TIMEOUT) as client:
         monkeypatch.setattr(server_watch, "MAX_WATCHES", 0)
         watch = client.watch()
         assert "open watches" in first_warning(caplog)
@@ -121,14 +121,14 @@ def test_watch_on_a_member_without_a_leader_warns(tmp_path, caplog, monkeypatch)
     monkeypatch.setattr(server_watch, "_CONTACT_TIMEOUT", 0.05)
     with (
         Server(tmp_path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0") as server,
-        Client(server.clients, timeout=SHORT_TIMEOUT) as client,
+        Client(server.clients, timeout=EXPIRING_TIMEOUT) as client,
         client.watch(),
     ):
         assert "no leader" in first_warning(caplog)
 
 
 def test_loaded_mapping_warns_once_all_servers_are_gone(tmp_path, caplog):
-    with running(tmp_path, size=1) as (server,), Client(server.clients, timeout=SHORT_TIMEOUT) as client:
+    with running(tmp_path, size=1) as (server,), Client(server.clients, timeout=EXPIRING_TIMEOUT) as client:
         server.client().put("config/size", b"7").result()
         config = client.mapping("config/")
         eventually(lambda: config._cache.is_ready, "the mapping is loaded")

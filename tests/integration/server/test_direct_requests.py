@@ -18,8 +18,8 @@ from pyraft.server.http import direct, messages, protocol
 from pyraft.server.http.direct import DirectCycle
 from pyraft.store.codec import pack
 from tests.support.authorities import Authority
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 
 def request(method, target, body=b"", headers=""):
@@ -306,7 +306,7 @@ def test_large_responses_wait_for_a_slow_reader(server):
 
 
 def test_idle_timeout_spares_a_request_in_progress(server, monkeypatch):
-    monkeypatch.setattr(server._http.config, "timeout_keep_alive", SHORT_TIMEOUT)
+    monkeypatch.setattr(server._http.config, "timeout_keep_alive", EXPIRING_TIMEOUT)
     writes = hold(server, monkeypatch)
     with Connection(server) as connection:
         connection.send(request("GET", "/v1/keys/missing"))
@@ -332,7 +332,7 @@ def test_incomplete_head_after_a_direct_request_times_out(server, monkeypatch):
 def test_shutdown_lets_a_request_finish_and_cancels_one_that_does_not(tmp_path, monkeypatch):
     with running(tmp_path, 1) as (server,), Connection(server) as quick, Connection(server) as stuck:
         writes = hold(server, monkeypatch)
-        server._http.config.timeout_graceful_shutdown = SHORT_TIMEOUT
+        server._http.config.timeout_graceful_shutdown = EXPIRING_TIMEOUT
         quick.send(request("PUT", "/v1/keys/held"))
         eventually(lambda: writes, "the first write is submitted")
         stuck.send(request("PUT", "/v1/keys/held?timeout=60"))

@@ -19,8 +19,8 @@ from pyraft.raft import RaftInternals
 from pyraft.server import Server
 from pyraft.server.gateway import gateway
 from pyraft.server.http import routes
-from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, agreed_leader, any_follower, running, send_http
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import agreed_leader, any_follower, running, send_http
 from tests.support.ports import free_ports
 from tests.support.prices import Cents, Euros, SqlCents, SqlEuros, call, cli, deployed
 
@@ -91,7 +91,7 @@ def test_a_migration_may_outlast_the_timeout_of_the_client_and_of_an_attempt(tmp
     with deployed(tmp_path, Slow, Slow, hold_migrations=True) as (servers, _):
         call(servers[0], Euros.add, 1)
         client = any_follower(servers).client(timeout=0.01)
-        patient, error = client.migrate(), client.migrate(timeout=SHORT_TIMEOUT).exception()
+        patient, error = client.migrate(), client.migrate(timeout=EXPIRING_TIMEOUT).exception()
         finish.set()
         assert isinstance(error, OutcomeUnknownError)
         assert patient.result() == 2

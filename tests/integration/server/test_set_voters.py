@@ -7,8 +7,8 @@ import pytest
 from pyraft import ConfigError, Replicated
 from pyraft.cli import main
 from pyraft.server import Server
-from tests.support.clusters import eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
+from tests.support.clusters import EXPIRING_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
 
 
@@ -56,7 +56,7 @@ def test_an_unreachable_server_is_named(server, capsys):
                 "--servers",
                 server.clients,
                 "--timeout",
-                str(SHORT_TIMEOUT),
+                str(EXPIRING_TIMEOUT),
             ]
         )
         == 3

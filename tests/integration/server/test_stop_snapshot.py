@@ -10,8 +10,8 @@ import pytest
 from pyraft import FSM, FSMSnapshot, Replicated, command
 from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
-from tests.support.clusters import WAIT_TIMEOUT, config
-from tests.support.http_clusters import SHORT_TIMEOUT, agreed_leader
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, config
+from tests.support.http_clusters import agreed_leader
 from tests.support.ports import free_addresses
 
 
@@ -75,7 +75,7 @@ def test_server_stops_without_a_snapshot_that_does_not_succeed(tmp_path, caplog,
     faults = {"fails": lambda: 1 / 0, "capture hangs": released.wait}
     fsm.snapshot = faults.get(fault, lambda: Written(released.wait))
     try:
-        with serve(tmp_path, fsm, shutdown_grace=SHORT_TIMEOUT) as server:
+        with serve(tmp_path, fsm, shutdown_grace=EXPIRING_TIMEOUT) as server:
             agreed_leader([server]).raft.apply(b"x").result(WAIT_TIMEOUT)
             server.stop()
         assert caplog.text.count("stopping without a snapshot") == 1

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from pyraft.cli import main
-from tests.support.clusters import eventually
-from tests.support.http_clusters import SHORT_TIMEOUT, running, send_http
+from tests.support.clusters import EXPIRING_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def test_removal_or_demotion_that_would_lose_quorum_is_rejected(one_is_down, cap
     def change(*typed):
         return main(["members", *typed, "--servers", leader.clients])
 
-    assert change(verb, id, "--timeout", str(SHORT_TIMEOUT)) == 3
+    assert change(verb, id, "--timeout", str(EXPIRING_TIMEOUT)) == 3
     message = capsys.readouterr().err
     assert f"cannot {verb} voter {id}: the cluster would lose quorum" in message
     assert f"unreachable: {down})" in message and f"`pyraft members remove {down}`" in message
