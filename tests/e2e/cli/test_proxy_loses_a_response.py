@@ -8,6 +8,7 @@ import pytest
 
 from pyraft.cli import main
 from pyraft.server.http import protocol
+from tests.support.clusters import EXPIRING_TIMEOUT
 from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import BODIES, Proxy
 
@@ -83,7 +84,7 @@ def test_a_write_to_an_old_server_is_not_repeated_either(proxy, status):
 
 def test_a_server_with_too_many_connections_proves_that_it_rejected_the_write(server, monkeypatch, capsys):
     monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 0)
-    assert main(["add", "never", "--servers", server.clients, "--timeout", "0.3"]) == 3
+    assert main(["add", "never", "--servers", server.clients, "--timeout", str(EXPIRING_TIMEOUT)]) == 3
     assert "too many connections" in capsys.readouterr().err
 
 
