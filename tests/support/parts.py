@@ -61,6 +61,7 @@ def part_of(item):
     return "quick" if is_quick or item.nodeid in ESSENTIAL else "slow"
 
 
+@pytest.hookimpl(tryfirst=True)  # pytest must group the tests by their shared fixtures afterward.
 def pytest_collection_modifyitems(config, items):
     if part := selected_part(config):
         config.hook.pytest_deselected(items=[item for item in items if part_of(item) != part])
