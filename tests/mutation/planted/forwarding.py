@@ -6,7 +6,7 @@ from .suite import Suite
 
 FORWARDING = Suite(
     "a forwarded command is applied at most once and in order, and gets its own outcome",
-    ("tests/sim/scenarios/test_forwarded_commands.py",),
+    ("tests/sim/safety/test_repeated_requests.py", "tests/sim/scenarios/test_forwarded_commands.py"),
     (
         (
             "forwarding-retries-are-not-sorted",

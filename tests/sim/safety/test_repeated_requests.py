@@ -74,3 +74,20 @@ def test_equal_requests_of_an_older_member_are_all_applied():
         for _ in range(2):
             sim.wait(sender.raft.ask(sim.cluster.leader().id, pack([1, "do", [["apply", ADD]]])))
         assert sim.wait(sim.gateway().apply(ADD)) == 3
+
+
+def test_a_late_request_is_rejected_if_only_queries_have_overtaken_it():
+    """The filter for duplicates sees no queries, so only the leader's queue knows that the request is old."""
+    with WriteScript() as (script, n1, n2, _):
+        sent = []
+
+        def has_command(request):
+            if forwards(request) and request.data.endswith(b"late"):
+                sent.append(request)
+            return request in sent
+
+        script.intercept("lose request", has_command)
+        script.write(n2, b"late", forward=True)
+        script.until(lambda: len(sent) >= 3)
+        script.repeat(lambda request: request is sent[0], n1)
+        assert script.finish() == [b"late"]
