@@ -61,6 +61,8 @@ CALLS = {
     "apply": lambda raft: raft.apply(b"x"),
     "apply_log": lambda raft: raft.apply_log(Log(data=b"x")),
     "barrier": lambda raft: raft.barrier(),
+    "read_index": lambda raft: raft.read_index(),
+    "verify_leader": lambda raft: raft.verify_leader(),
     "bootstrap_cluster": lambda raft: raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))),
     "wait_for_leader": lambda raft: raft.wait_for_leader(),
     "wait_applied": lambda raft: raft.wait_applied(10),
@@ -88,6 +90,20 @@ def outcome(call, raft, timeout=WAIT_TIMEOUT):
 
 
 # -- before start, after shutdown --------------------------------------------------------------
+
+
+def test_read_during_a_failed_start_fails(monkeypatch):
+    transport, reads = InmemTransport(InmemNetwork(), "n1.test:1"), []
+
+    def read_and_fail(raft):
+        reads.append(raft.read_index())
+        raise RuntimeError("cannot attach")
+
+    monkeypatch.setattr(transport, "attach", read_and_fail)
+    with pytest.raises(RuntimeError, match="cannot attach"):
+        not_started(transport=transport).start()
+
+    assert isinstance(reads[0].exception(WAIT_TIMEOUT), RaftShutdownError)
 
 
 @pytest.mark.parametrize("name", CALLS)

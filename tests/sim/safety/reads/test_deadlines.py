@@ -3,6 +3,7 @@
 import pytest
 
 from pyraft import ConfigError, RaftFuture, RaftShutdownError, ReadTimeoutError, UnsupportedProtocolError
+from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.messages import ReadIndexRequest, TimeoutNowResponse
 from pyraft.runtime.limits import Limits
 from pyraft.transport.base import IncomingRpc, OtherClusterError
@@ -156,3 +157,40 @@ def test_follower_that_reads_is_also_sent_the_commit_index(script, is_deferred):
     cluster.release("n2-repl-*")
     cluster.read("n3")
     assert cluster["n3"].commit_index == cluster["n2"].commit_index
+
+
+def test_response_that_arrives_during_shutdown_strands_no_read(script):
+    cluster = script(2)
+    cluster.delay_responses("n2")
+    read = cluster["n2"].read(lambda: None)
+    cluster.settle()
+    cluster.hold("n2-read")
+    cluster["n2"].shutdown()
+    cluster.settle()
+    cluster.deliver_responses("n2")
+    cluster.release("n2-read")
+    assert isinstance(read.exception(0), RaftShutdownError)
+
+
+def test_round_ends_at_its_deadline_while_the_main_thread_is_stuck(script):
+    cluster = script(1, "lease")
+    before = cluster["n1"].metrics()["read_round_seconds_count"]
+    cluster.hold("n1-main")
+    cluster.read("n1", "read")
+    cluster.run(1.1 * TIMEOUT)
+    assert cluster["n1"].metrics()["read_round_seconds_count"] == before + 1
+    cluster.finish()
+
+
+def test_round_may_end_during_the_step_down_of_a_leader_that_never_followed(script, monkeypatch):
+    cluster, fail_all = script(3, "regular"), ReadIndexRounds.fail_all
+
+    def fail_and_pause(rounds, make_error):
+        monkeypatch.undo()
+        fail_all(rounds, make_error)
+        cluster.scheduler.sleep(0.001)
+
+    monkeypatch.setattr(ReadIndexRounds, "fail_all", fail_and_pause)
+    cluster.depose("n2", "n3")
+    cluster.read("n1")
+    cluster.finish()

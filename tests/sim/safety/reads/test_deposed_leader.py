@@ -7,6 +7,7 @@ import pytest
 
 from pyraft.core.direct_reads import ROUND_TIMEOUT
 from pyraft.core.state.leadership import Leadership
+from pyraft.core.state.node_state import NodeState
 from pyraft.messages import AppendEntriesResponse, ReadIndexRequest
 from pyraft.transport.base import IncomingRpc
 from tests.support.read_scripts import LEADER_READS, ROUNDS, TIMEOUT, calls, streams
@@ -245,3 +246,22 @@ def test_slow_probe_is_not_followed_by_another_whose_response_could_confirm_a_re
     for deliver in withheld:
         deliver()
         cluster.read("n2")
+
+
+def test_leader_does_not_count_itself_between_its_demotion_and_its_step_down(script, monkeypatch):
+    cluster, advance_commit = script(4), NodeState.advance_commit
+
+    def commit_and_pause(state, index):
+        advance_commit(state, index)
+        if state.server_id == "n1" and not state.configurations.committed.is_voter("n1"):
+            monkeypatch.undo()
+            cluster.hold("n1-main")
+            cluster.scheduler.sleep(0)
+
+    monkeypatch.setattr(NodeState, "advance_commit", commit_and_pause)
+    cluster["n1"].demote_voter("n1")
+    cluster.settle()
+    cluster.depose("n3", "n4")
+    assert cluster["n1"].leader_id == "n1"
+    cluster.read_all("n1")
+    cluster.read("n2")

@@ -94,3 +94,18 @@ def test_read_index_commits_no_entry_beyond_itself(script):
     cluster.run(0.03)
     cluster.settle()
     assert read.is_done
+
+
+def test_learned_commit_of_the_catch_up_target_enables_voting(script):
+    cluster = script(4)
+    cluster.wipe("n2")
+    cluster.hold(streams("n1", "n[34]"), "n1-repl-n[34]")
+    barrier = cluster["n1"].barrier()  # It is still uncommitted when n2 receives it.
+    cluster.settle()
+    cluster.restart("n2")
+    cluster.run_until(lambda: cluster["n2"].last_index == cluster["n1"].last_index, 5 * TIMEOUT)
+    cluster.hold(streams("n2", "n1"), "n1-repl-n2")
+    cluster.release(streams("n1", "n[34]"), "n1-repl-n[34]")
+    assert cluster["n2"].commit_index < barrier.result(0)
+    cluster["n2"].read_index().result(TIMEOUT)
+    cluster.depose("n3", "n2", "n4")

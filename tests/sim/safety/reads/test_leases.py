@@ -8,8 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft import TransportError
+from pyraft import RaftFuture, TransportError
 from pyraft.core.read_lease import is_free_to_elect
+from pyraft.core.state.events import ReadIndexRequested, TransferRequested
 from pyraft.messages import GIVES_LEASE_BACK, AppendEntriesRequest, RequestVoteRequest, TimeoutNowRequest
 from tests.support.read_scripts import LEADER_READS, TIMEOUT, calls, streams
 
@@ -256,3 +257,21 @@ def test_grant_from_before_lease_reads_were_disabled_is_not_renewed(script):
     assert not cluster["n1"].read_index().done()
     cluster["n1"].leadership_transfer("n2").result(TIMEOUT)
     assert is_free_to_elect(cluster["n2"]._node.context, "n1")
+
+
+def test_forced_transfer_waits_until_a_quorum_without_the_leader_is_released(script):
+    cluster = script(3, "lease")
+    cluster.hold(streams("n[23]"), "n1-beat-n3")
+    cluster["n1"].barrier()  # The target lacks this entry, so it needs the vote of n3.
+    cluster.settle()
+    cluster["n1"]._node.submit(TransferRequested(RaftFuture(cluster.world), "n2", None, is_forced=True))
+    cluster.settle()
+    cluster.release("n1-beat-n3")
+    assert cluster["n2"].leader_id == "n2"
+
+
+def test_request_that_the_lease_confirms_gets_one_response(script):
+    cluster, responses = script(2, "lease"), []
+    cluster["n1"]._node.context.inbox.put(ReadIndexRequested(responses.append))
+    cluster.settle()
+    assert responses == [cluster["n1"].commit_index]

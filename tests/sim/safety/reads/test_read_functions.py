@@ -85,3 +85,23 @@ def test_callback_that_is_added_while_the_read_completes_is_called(script, monke
     read = cluster["n1"].read_index()
     cluster.settle()
     assert called == [read]
+
+
+def test_slow_function_without_a_name_is_reported_while_more_reads_arrive(script, caplog, monkeypatch):
+    monkeypatch.setattr("pyraft.core.read_index._SLOW_READ_SECONDS", 0.1)
+    cluster = script(1, "lease")
+    function = partial(lambda: cluster.scheduler.sleep(0.25))
+    cluster["n1"].read(function)
+    for _ in range(5):
+        cluster.run(0.06)
+        cluster["n1"].read(lambda: None)
+    assert f"{function!r} passed to read() has been running" in caplog.text
+
+
+def test_each_function_of_a_batch_counts_as_progress(script):
+    cluster = script(1, "lease")
+    runner = cluster["n1"]._node.context.fsm
+    cluster.hold("n1-read")
+    first, second = (cluster["n1"].read(lambda: runner.position) for _ in range(2))
+    cluster.release("n1-read")
+    assert first.result(0) != second.result(0), "a busy state machine would look stuck"
