@@ -120,6 +120,8 @@ class NodeContext(NodeServices):
         self._compacting = False
         self._total_at_step: int | None = None  # the log's size counter at a compaction step that left more
         self.current_event: Any = None  # The event that the current role is handling.
+        # The progress thread sets this once a second, because each request postpones a follower's timer.
+        self.is_periodic_work_due = False
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
 
@@ -132,6 +134,8 @@ class NodeContext(NodeServices):
         while True:
             if self.state.leader != self._observed_leader:
                 self._publish_leader()  # A vote or a heartbeat timeout may have cleared the leader.
+            if self.is_periodic_work_due:
+                self._do_periodic_work()
             transfer = self._pending_transfer
             until = deadline if transfer is None else min(deadline, transfer.deadline)
             event = self.inbox.take(until)
@@ -144,12 +148,8 @@ class NodeContext(NodeServices):
                 return event
             if event is None:
                 if transfer is None or until == deadline:
-                    now = self.runtime.now()
-                    self.metrics.main_woke_late(now - deadline)
-                    self.runtime.look_after_callers()
-                    self.fsm.unread_errors.log_pending(now)
-                    self.problems.log_periodically(now)
-                    self.transport._look_up_members(self.state.configuration)
+                    self.metrics.main_woke_late(self.runtime.now() - deadline)
+                    self._do_periodic_work()
                     return None
                 self.finish_transfer(_transfer_failed(f"{transfer.target} did not become leader in time"))
             elif isinstance(event, ConfigReloaded):
@@ -165,6 +165,14 @@ class NodeContext(NodeServices):
                 self.compact()
             elif isinstance(event, DisputesChanged):
                 self.outcome_check.publish(event.disputes)
+
+    def _do_periodic_work(self) -> None:
+        self.is_periodic_work_due = False
+        now = self.runtime.now()
+        self.runtime.look_after_callers()
+        self.fsm.unread_errors.log_pending(now)
+        self.problems.log_periodically(now)
+        self.transport._look_up_members(self.state.configuration)
 
     def _reject_foreign_log(self, rpc: IncomingRpc) -> bool:
         """Reject the request if its sender has a foreign log, and return whether it was rejected."""

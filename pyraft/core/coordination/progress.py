@@ -50,6 +50,7 @@ class ProgressMonitor:
         """Take samples until the server stops. ``fsm_stack`` returns the stack trace of the FSM thread."""
         reported = 0
         while not self._stopping.wait(_INTERVAL):
+            self._node.is_periodic_work_due = True
             self._sample_fsm(fsm_stack)
             self._sample_commit()
             self._sample_command_time()

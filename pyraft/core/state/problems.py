@@ -149,7 +149,7 @@ class Problems:
         """Discard the problems with peers, because another server is now the leader and monitors them."""
         self._unreachable.clear()
         self._foreign_logs.clear()
-        self._leaderless_since = None  # A busy follower runs no periodic check.
+        self._leaderless_since = None  # This leader may be gone again by the next periodic check.
         self._excluded_by = None
         # The leader has reached this server, so there is no duplicate at its address.
         self._by_topic.pop("double", None)

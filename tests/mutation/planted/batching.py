@@ -144,7 +144,7 @@ BATCH_DELAY = Suite(
         (
             "chains-never-polled",
             "core/context.py",
-            "            self.runtime.look_after_callers()\n",
+            "        self.runtime.look_after_callers()\n",
             "",
         ),
         (
