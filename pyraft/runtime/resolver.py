@@ -11,6 +11,7 @@ import socket
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
+from math import inf
 from typing import Any
 
 from .process import ForkGuard
@@ -19,6 +20,9 @@ from .threads import Runtime, Signal
 _PATIENCE = 0.05
 """Seconds after its start at which a lookup counts as slow, so that the last known addresses are used."""
 _MAX_NAMES = 1024
+_BURST = 4
+_INTERVAL = 0.5
+"""Seconds between the lookups of a name after ``_BURST`` quick ones. A peer that is down is dialed far more often."""
 
 
 @dataclass(slots=True)
@@ -26,6 +30,7 @@ class _Name:
     addresses: tuple[str, ...] = ()
     failure: str = ""  # Why the latest lookup failed.
     started_at: float | None = None  # The start of the lookup in flight.
+    allowed_at: float = -inf  # When the rate limit allows the next lookup.
     waiters: set[Signal] = field(default_factory=set)
 
 
@@ -67,11 +72,12 @@ class Resolver:
         """Look ``host`` up, and return its addresses. Those that were already known keep their order.
 
         If the lookup fails or is slow, the last known addresses are returned. A slow lookup continues in the
-        background, and later calls use its answer.
+        background, and later calls use its answer. Calls that exceed the name's rate limit get the latest result.
 
         Args:
             deadline: The time on the runtime's clock at which to stop waiting.
-            fresh: Wait until ``deadline`` for a slow lookup, because the known addresses are probably wrong.
+            fresh: Ignore the rate limit and wait until ``deadline`` for a slow lookup, because the known
+                addresses are probably wrong.
 
         Raises:
             TimeoutError: No address is known, and the lookup did not finish by ``deadline``.
@@ -80,7 +86,7 @@ class Resolver:
         """
         if is_ip(host):
             return (host,)
-        name, done = self._start(host), self._runtime.signal()
+        name, done = self._start(host, is_limited=not fresh), self._runtime.signal()
         # Register before reading the state. The lookup and ``close`` change it before they wake the waiters.
         name.waiters.add(done)
         try:
@@ -105,7 +111,7 @@ class Resolver:
             for waiter in name.waiters.copy():
                 waiter.set()
 
-    def _start(self, host: str) -> _Name:
+    def _start(self, host: str, *, is_limited: bool = False) -> _Name:
         if self._fork_guard.is_child:  # The parent's lookups never finish here, and one may hold the lock.
             self._lock = self._runtime.lock()
             self._names = {key: _Name(name.addresses) for key, name in self._names.items()}
@@ -114,7 +120,12 @@ class Resolver:
             name = self._use(host)
             if name.started_at is not None or self._is_closed:
                 return name
-            name.started_at = self._runtime.now()
+            now = self._runtime.now()
+            if is_limited:
+                if now < name.allowed_at:
+                    return name
+                name.allowed_at = max(name.allowed_at, now - (_BURST - 1) * _INTERVAL) + _INTERVAL
+            name.started_at = now
         try:
             self._runtime.spawn(f"pyraft-lookup-{host}", partial(self._look_up, host, name))
         except BaseException as error:

@@ -3,6 +3,7 @@
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from math import inf
 from queue import SimpleQueue
 
@@ -94,3 +95,21 @@ def test_a_forked_child_does_not_wait_for_the_lookup_of_its_parent(dns, resolver
         finally:
             os._exit(not resolver.known("db"))
     assert os.waitpid(pid, 0)[1] == 0
+
+
+@pytest.mark.parametrize("answer", [["127.0.0.1"], []], ids=["old address", "no address"])
+def test_frequent_retries_cause_few_lookups_and_still_find_a_new_address(dns, resolver, monkeypatch, answer):
+    def resolve_at(now, ips, **options):
+        monkeypatch.setattr(ThreadRuntime, "now", lambda _: now)
+        dns.answers = SimpleQueue()
+        dns.answers.put(ips)
+        with suppress(OSError):
+            return resolver.resolve("db", inf, **options)
+
+    monkeypatch.setattr("pyraft.runtime.resolver._PATIENCE", 30)
+    for attempt in range(201):
+        resolve_at(attempt / 20, answer)
+
+    assert dns.questions.qsize() == 4 + 2 * 10
+    assert resolve_at(10.5, ["127.0.0.2"]) == ("127.0.0.2",)
+    assert resolve_at(10.5, ["127.0.0.3"], fresh=True) == ("127.0.0.3",)
