@@ -28,6 +28,10 @@ _MAX_SLOWNESS = 256
 """The maximum timeout multiplier for a peer that responds to heartbeats but not to entries."""
 _SLOWNESS_DECAY_TIMEOUTS = 16
 """The number of base timeouts without a slow response after which the multiplier is reduced."""
+_RESEND_TIMEOUTS = 8
+"""The most election timeouts to wait for a small request, if the latest abandoned one never arrived."""
+_MIN_BYTES_PER_TIMEOUT = 1000
+"""The bytes that the narrowest usable link carries per election timeout. Heartbeats alone need about as many."""
 
 MAX_READ_ENTRIES = 512
 MAX_READ_BYTES = 256 * 1024
@@ -95,6 +99,8 @@ class SendWindow:
         self.last_response_at = 0.0
         self.slowness = 1
         self._slow_at = -inf  # when a response last needed the longer timeout
+        self._abandoned_index = 0  # the first index of the latest request that raised ``slowness``
+        self._was_lost = False  # whether the peer lacked that entry afterward
         replication.in_flight_bytes = lambda: self._bytes
 
     def add(self, stream: PipelineState, request: AppendEntriesRequest, now: float, size: int) -> None:
@@ -188,7 +194,17 @@ class SendWindow:
 
     @property
     def timeout(self) -> float:
-        """Seconds without any response after which the pipeline is abandoned."""
+        """Seconds without any response after which the pipeline is abandoned.
+
+        A peer with a slow disk stores an abandoned request anyway. If the peer did not, more time helps only on
+        a narrow link, so the request's size limits the wait.
+        """
+        if self._was_lost and self.in_flight:
+            timeouts = max(_RESEND_TIMEOUTS, self.in_flight[0].size / _MIN_BYTES_PER_TIMEOUT)
+            return min(self._full_timeout(), timeouts * self._replication.leadership.config.election_timeout)
+        return self._full_timeout()
+
+    def _full_timeout(self) -> float:
         return 2 * self._replication.leadership.config.election_timeout * self.slowness
 
     def on_pipeline_failed(self) -> None:
@@ -203,6 +219,19 @@ class SendWindow:
             and not self._replication.is_blocked
         ):
             self.slowness = min(2 * self.slowness, _MAX_SLOWNESS)
+            self._abandoned_index = self.in_flight[0].request.prev_log_entry + 1
+
+    def on_probe_accepted(self, last_index: int) -> None:
+        """Record the peer's last index, which it reports only after the writes that it has begun."""
+        self._was_lost = last_index < self._abandoned_index
+
+    def size_divisor(self, first: int) -> int:
+        """Return the factor by which to reduce the byte limit of a request that starts at index ``first``."""
+        # A small request shows soon whether the new pipeline works, however large the backlog is.
+        return _MAX_SLOWNESS if self._is_often_lost(first) else self.slowness
+
+    def _is_often_lost(self, index: int) -> bool:
+        return self._was_lost and index == self._abandoned_index and 2 * self.slowness > _RESEND_TIMEOUTS
 
     def _decay_slowness(self, received_at: float) -> None:
         """Halve the timeout if no response has been slow for a long time.
@@ -212,9 +241,12 @@ class SendWindow:
         again, because a dead connection also raises it: a dead connection looks like a slow link until a new
         connection responds promptly.
         """
-        if max(4, self.slowness) * (received_at - self.silent_since()) >= self.timeout:
+        timeout = self._full_timeout()
+        if max(4, self.slowness) * (received_at - self.silent_since()) >= timeout:
             self._slow_at = received_at
-        elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * self.timeout / self.slowness:
+        elif self._is_often_lost(self.in_flight[0].request.prev_log_entry + 1):
+            pass  # This request was cut short, so it is quick even on a narrow link.
+        elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * timeout / self.slowness:
             self.slowness //= 2
 
 

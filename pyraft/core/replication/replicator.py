@@ -239,6 +239,7 @@ class Replicator:
         # A probe carries no entries, so it does not show that entries get through.
         self._backoff.consecutive_failures = 0
         self._progress.on_accepted(request)
+        self._window.on_probe_accepted(response.last_log)
         return not self._progress.skip_ahead(response)
 
     def _wait_before_retry(self, seconds: float) -> bool:
@@ -403,7 +404,7 @@ class Replicator:
                 return window.next_check_at(now)
             if now < self._throttle.resume_at:
                 return self._throttle.resume_at
-            request = self._requests.build(self._progress.next, window.slowness)
+            request = self._requests.build(self._progress.next, window.size_divisor(self._progress.next))
             if self._requests.needs_snapshot:
                 self._back_to_probing()
                 return None

@@ -61,7 +61,7 @@ SLOW_LINKS = Suite(
         (
             "slowness-decays-immediately",
             "core/replication/flow_control.py",
-            "        elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * self.timeout / "
+            "        elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * timeout / "
             "self.slowness:\n",
             "        else:\n",
         ),

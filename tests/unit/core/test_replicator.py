@@ -314,6 +314,7 @@ class SlowLink:
         replicator, runtime = self.replicator, self.runtime
         if replicator._stream is None:
             self.loses = False
+            replicator._window.on_probe_accepted(self.session.acked_index)
             replicator._open_stream()
         wake_at = replicator._send_pending()
         if not replicator._window.in_flight:
@@ -349,6 +350,20 @@ def test_timeout_doubles_until_large_command_gets_through():
 
     assert link.is_done
     assert link.abandoned == pytest.approx([2, 4, 8])
+
+
+@pytest.mark.parametrize(
+    ("sizes", "bytes_per_second", "abandoned"),
+    [([100_000] * 3, 1100, [2, 4, 8, 16, 32, 64]), ([1000] * 1000, 10_000, [2, 4, 8])],
+    ids=["large commands", "backlog"],
+)
+def test_limit_for_lost_requests_costs_a_narrow_link_no_further_attempt(sizes, bytes_per_second, abandoned):
+    link = SlowLink(commands(*sizes), bytes_per_second)
+
+    link.carry(seconds=500)
+
+    assert link.is_done
+    assert link.abandoned == pytest.approx(abandoned)
 
 
 def test_slow_link_keeps_longer_timeout_for_next_large_command():
