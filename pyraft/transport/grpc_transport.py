@@ -41,6 +41,7 @@ from ..messages import (
     Response,
 )
 from ..runtime.executor import RetryingExecutor
+from ._grpc import forks
 from ._grpc.channels import Channel, Lane, PeerChannels
 from ._grpc.client import GrpcPipeline, GrpcUpload
 from ._grpc.codec import (
@@ -149,7 +150,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
                 options=server_options(max_message_bytes),
                 maximum_concurrent_rpcs=_MAX_WORKERS - 2 * _MAX_INBOUND_STREAMS,
             )
-        bound = self._bind(bind, host, port)
+        bound = forks.bind_and_register(self._server, partial(self._bind, bind, host, port))
         advertised_host, _, advertised_port = advertised.rpartition(":")
         self._address = f"{advertised_host}:{bound}" if int(advertised_port) == 0 else advertised
 
@@ -294,6 +295,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         if not served:
             self._server.start()  # A gRPC server that was never started does not release its port.
         self._server.stop(None)
+        forks.unregister(self._server)
 
     # ── Client side ──
 
