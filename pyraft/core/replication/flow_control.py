@@ -100,7 +100,8 @@ class SendWindow:
         self.slowness = 1
         self._slow_at = -inf  # when a response last needed the longer timeout
         self._abandoned_index = 0  # the first index of the latest request that raised ``slowness``
-        self._was_lost = False  # whether the peer lacked that entry afterward
+        self._waited_long = False  # whether that request got at least ``_RESEND_TIMEOUTS``
+        self._was_lost = False  # whether the peer lacked its first entry afterward
         replication.in_flight_bytes = lambda: self._bytes
 
     def add(self, stream: PipelineState, request: AppendEntriesRequest, now: float, size: int) -> None:
@@ -220,6 +221,8 @@ class SendWindow:
         ):
             self.slowness = min(2 * self.slowness, _MAX_SLOWNESS)
             self._abandoned_index = self.in_flight[0].request.prev_log_entry + 1
+            long_s = _RESEND_TIMEOUTS * self._replication.leadership.config.election_timeout
+            self._waited_long = self._runtime.now() - self.silent_since() >= long_s
 
     def on_probe_accepted(self, last_index: int) -> None:
         """Record the peer's last index, which it reports only after the writes that it has begun."""
@@ -228,10 +231,10 @@ class SendWindow:
     def size_divisor(self, first: int) -> int:
         """Return the factor by which to reduce the byte limit of a request that starts at index ``first``."""
         # A small request shows soon whether the new pipeline works, however large the backlog is.
-        return _MAX_SLOWNESS if self._is_often_lost(first) else self.slowness
+        return _MAX_SLOWNESS if self._is_long_lost(first) else self.slowness
 
-    def _is_often_lost(self, index: int) -> bool:
-        return self._was_lost and index == self._abandoned_index and 2 * self.slowness > _RESEND_TIMEOUTS
+    def _is_long_lost(self, index: int) -> bool:
+        return self._was_lost and index == self._abandoned_index and self._waited_long
 
     def _decay_slowness(self, received_at: float) -> None:
         """Halve the timeout if no response has been slow for a long time.
@@ -244,7 +247,7 @@ class SendWindow:
         timeout = self._full_timeout()
         if max(4, self.slowness) * (received_at - self.silent_since()) >= timeout:
             self._slow_at = received_at
-        elif self._is_often_lost(self.in_flight[0].request.prev_log_entry + 1):
+        elif self._is_long_lost(self.in_flight[0].request.prev_log_entry + 1):
             pass  # This request was cut short, so it is quick even on a narrow link.
         elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * timeout / self.slowness:
             self.slowness //= 2
