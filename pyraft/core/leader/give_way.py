@@ -1,7 +1,12 @@
 """The rule by which a leader gives way: commands wait for it, and the other voters could do better.
 
-A command passes the leader's main thread and disk, its network, and its state machine. At each stage, the rule
-compares the leader with the other voters, so a fault that they share changes nothing.
+A command passes three stages on the leader. The evidence for each stage compares the leader with the other voters,
+so a fault that they share changes nothing.
+
+1. ``StuckMainThread``: the leader falls silent, so that the others elect a successor. Each slow write may end
+   before they do, so the leader also transfers leadership if its previous write was too slow as well.
+2. ``LostPackets``: the leader transfers leadership without the entries that it cannot deliver.
+3. ``TrailingStateMachine``: the leader transfers leadership to a voter that is ahead.
 
 The rule runs on the ``pyraft-<id>-give-way`` thread. That thread never logs, touches a disk or calls the
 application, because any of them may be what is stuck. Its clock counts samples, so it ignores a pause of the
@@ -10,11 +15,12 @@ whole process.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import replace
 from functools import partial
 from hashlib import shake_128
-from math import inf
+from math import isfinite
+from typing import NamedTuple
 
 from ...errors import RaftError
 from ...futures import RaftFuture
@@ -27,6 +33,8 @@ from ..state.leadership import Leadership, PeerReplication
 from .availability import fit_members, why_unfit
 from .inflight import InflightBatch
 
+_RECENT_WRITES = 8
+"""Enough to show how much a disk varies. Under load, a disk that has recovered replaces them in two timeouts."""
 _APPLY_SECONDS = 9.0
 """How far a state machine may trail. A snapshot or a read may occupy a healthy one for seconds."""
 _UNFIT_SECONDS = 1.25
@@ -35,84 +43,160 @@ _PACKET_BYTES = 1500
 _MAX_PACKETS = 6
 """A probe and its timeout grow by this factor while the commit is overdue, to exceed a jumbo frame too."""
 
+_Voters = dict[str, PeerReplication]
+
 
 class GiveWay:
-    """The rule and its evidence, for one term of leadership."""
+    """The rule, for one term of leadership."""
 
     def __init__(self, node: NodeContext, leadership: Leadership) -> None:
-        self._node, self._leadership = node, leadership
+        self._node = node
+        self._leadership = leadership
+        self._main_thread = StuckMainThread(node, leadership)
+        self.packets = LostPackets(node, leadership)
+        self._state_machine = TrailingStateMachine(node)
         self.ended = node.runtime.signal()
-        self._clock = self._retry_at = self._probe_at = self._slow_until = 0.0
-        self._turn, self._turn_at = -1, 0.0
-        self._awaited, self._awaited_at, self._peers_s = 0, 0.0, 0.0
-        self._applied: deque[tuple[float, dict[str, float]]] = deque()  # The voters' progress at each sample.
+        self._clock = 0.0
+        self._retry_at = 0.0
 
     def run(self) -> None:
-        """Apply the rule until ``ended`` is set."""
-        node, leadership = self._node, self._leadership
-        while not self.ended.wait(interval := min(node.config.election_timeout / 4, 1.0)):
+        """Take samples and apply the rule until ``ended`` is set."""
+        while not self.ended.wait(interval := min(self._node.config.election_timeout / 4, 1.0)):
             self._clock += interval
-            voters = self._responding_voters()
-            senders, appliers = self._better_senders(voters), self._better_appliers(voters)
-            if (overdue_s := self._overdue_seconds(voters)) >= 0:
-                leadership.silenced_turn = self._turn  # Only the main thread could transfer leadership.
-                node.failed_to_serve[node.id] = node.runtime.now()
-                if overdue_s >= node.config.election_timeout / 2:
-                    self._slow_until = self._clock + node.config.election_timeout
-            elif (senders or appliers) and self._clock >= self._retry_at:
-                # A transfer that fails rejects commands for two timeouts, which matters only if they could commit.
-                self._retry_at = self._clock + (2 if senders else 10) * node.config.election_timeout
-                node.failed_to_serve[node.id] = node.runtime.now()
-                target = max(senders or appliers, key=lambda id: self._rank(voters[id]))
-                node.inbox.put(TransferRequested(RaftFuture(node.runtime), target, None, bool(senders)))
+            voters = _responding_voters(self._node, self._leadership)
+            self._main_thread.sample(self._clock, voters)
+            self._state_machine.sample(self._clock, voters)
+            self._apply_rule(voters)
 
-    def _responding_voters(self) -> dict[str, PeerReplication]:
-        peers, is_voter = self._leadership.peers, self._node.state.configuration.is_voter
-        recently = self._node.runtime.now() - self._node.config.election_timeout
-        return {id: peer for id, peer in peers.items() if is_voter(id) and peer.contact > recently}
+    def _apply_rule(self, voters: _Voters) -> None:
+        if self._main_thread.is_stuck():
+            self._fall_silent()
+            self._transfer(self._main_thread.successors(voters), can_commit=True)
+        elif successors := self.packets.successors(voters):
+            self._transfer(successors, can_commit=False)
+        else:
+            self._transfer(self._state_machine.successors(voters), can_commit=True)
+
+    def _fall_silent(self) -> None:
+        self._leadership.silenced_turn = self._main_thread.turn
+        self._node.failed_to_serve[self._node.id] = self._node.runtime.now()
+
+    def _transfer(self, successors: list[PeerReplication], *, can_commit: bool) -> None:
+        """Ask the main thread to transfer leadership to the best of ``successors``, if there are any."""
+        node = self._node
+        if not successors or self._clock < self._retry_at:
+            return
+        # A transfer that fails rejects commands for two timeouts, which matters only if they could commit.
+        self._retry_at = self._clock + (10 if can_commit else 2) * node.config.election_timeout
+        node.failed_to_serve[node.id] = node.runtime.now()
+        target = max(successors, key=self._rank).peer.id
+        node.inbox.put(TransferRequested(RaftFuture(node.runtime), target, None, not can_commit))
 
     def _rank(self, voter: PeerReplication) -> tuple[int, bool, bool]:
-        return voter.match_index, why_unfit(self._node, voter.peer.id) is None, voter.checked_index < inf
+        is_fit = why_unfit(self._node, voter.peer.id) is None
+        return voter.match_index, is_fit, _applied_index(voter) is not None
 
-    def _overdue_seconds(self, voters: dict[str, PeerReplication]) -> float:
-        """Return by how much the main thread's event exceeds a limit that grows with the others' time to store."""
-        node, configuration = self._node, self._node.state.configuration
-        if (turn := self._leadership.turn) != self._turn:
-            self._turn, self._turn_at = turn, self._clock
-        # A voter that this leader cannot reach may well do better, so only those that respond count as slow.
-        others = {voter.id for voter in configuration.voters} - {node.id}
-        slow = {id for id, peer in voters.items() if peer.is_storing(self._awaited)}
-        if slow and not is_elected(configuration, others - slow):
-            self._peers_s = self._clock - self._awaited_at
-        elif (last_index := node.state.log.last.index) != self._awaited:
-            self._awaited, self._awaited_at, self._peers_s = last_index, self._clock, 0.0
-        return self._clock - self._turn_at - adaptive_timeout(node.config, self._peers_s) if others else -inf
 
-    def _better_senders(self, voters: dict[str, PeerReplication]) -> list[str]:
-        """Return the possible successors, if lost packets keep this leader from committing."""
-        node, configuration = self._node, self._node.state.configuration
-        can_commit = is_elected(configuration, [node.id, *(id for id in voters if not voters[id].is_blocked)])
+class StuckMainThread:
+    """Evidence that one event, usually a write, takes the main thread far longer than a write takes the others.
+
+    Attributes:
+        turn: The number of the event that the main thread was handling at the latest sample.
+    """
+
+    def __init__(self, node: NodeContext, leadership: Leadership) -> None:
+        self._node = node
+        self._leadership = leadership
+        self.turn = leadership.turn
+        self._turn_seen_at = 0.0
+        self._turn_seconds = 0.0
+        self._writes: defaultdict[str, _WriteTimes] = defaultdict(_WriteTimes)
+
+    def sample(self, clock: float, voters: _Voters) -> None:
+        if (turn := self._leadership.turn) != self.turn:
+            self.turn = turn
+            self._turn_seen_at = clock
+        self._turn_seconds = clock - self._turn_seen_at
+        # A voter that is out of this leader's reach, or is receiving a snapshot, may well have a fast disk.
+        measurable = {id: voter for id, voter in voters.items() if voter.state != "snapshot"}
+        for id in self._writes.keys() - measurable.keys():
+            del self._writes[id]
+        for id, voter in measurable.items():
+            self._writes[id].sample(clock, voter, self._node.state.log.last.index)
+
+    def is_stuck(self) -> bool:
+        """Return whether the current event is taking too long."""
+        expected = {id: writes.expected() for id, writes in self._writes.items()}
+        return self._is_too_slow(self._turn_seconds, expected)
+
+    def successors(self, voters: _Voters) -> list[PeerReplication]:
+        """Return the fit voters if the previous write was too slow as well, by a margin and by any comparison."""
+        node = self._node
+        margin = node.config.election_timeout / 2
+        longest = {id: writes.longest() for id, writes in self._writes.items()}
+        if not self._is_too_slow(node.metrics.log_write_latest_seconds - margin, longest):
+            return []
+        return [voter for id, voter in voters.items() if id in fit_members(node)]
+
+    def _is_too_slow(self, seconds: float, write_seconds: dict[str, float]) -> bool:
+        """Return whether ``seconds`` exceeds the adaptive timeout of all other voters, or of a quorum."""
+        config = self._node.config
+        configuration = self._node.state.configuration
+        others = [voter.id for voter in configuration.voters if voter.id != self._node.id]
+        faster = [id for id in others if seconds >= adaptive_timeout(config, write_seconds.get(id, 0.0))]
+        return bool(faster) and (faster == others or is_elected(configuration, faster))
+
+
+class _WriteTimes:
+    """The seconds that one voter takes per acknowledgment, which do not depend on how far it is behind."""
+
+    def __init__(self) -> None:
+        self._stored_index = 0
+        self._started_at: float | None = None
+        self._current = 0.0
+        self._recent = deque([0.0] * _RECENT_WRITES, _RECENT_WRITES)
+
+    def sample(self, clock: float, voter: PeerReplication, last_index: int) -> None:
+        is_storing = voter.is_storing(last_index)
+        stored_index = voter.acked_index if is_storing else last_index
+        if stored_index != self._stored_index:
+            self._stored_index = stored_index
+            self._recent.append(self._current)
+            self._started_at = None
+            self._current = 0.0
+        if is_storing:
+            if self._started_at is None:
+                self._started_at = clock
+            self._current = clock - self._started_at
+
+    def expected(self) -> float:
+        """Return how long a write may take now. A single stall is forgotten as soon as a quick write follows."""
+        second_longest = sorted(self._recent)[-2]
+        return max(self._current, self._recent[-1], second_longest)
+
+    def longest(self) -> float:
+        return max(self._current, *self._recent)
+
+
+class LostPackets:
+    """Evidence that this leader cannot commit because its large packets are lost, while small ones arrive."""
+
+    def __init__(self, node: NodeContext, leadership: Leadership) -> None:
+        self._node = node
+        self._leadership = leadership
+        self._probe_at = 0.0
+
+    def successors(self, voters: _Voters) -> list[PeerReplication]:
+        """Return the voters that have not failed as leaders themselves, if the probes miss a quorum."""
+        node = self._node
+        configuration = node.state.configuration
+        reached = [id for id, voter in voters.items() if not voter.is_blocked]
+        if is_elected(configuration, [node.id, *reached]):
+            return []
         # This server's log is longer, so a successor must win without its vote.
-        is_replaceable = not can_commit and is_elected(configuration, voters)
-        return [id for id in voters if is_replaceable and not node.has_failed_to_serve(id)]
-
-    def _better_appliers(self, voters: dict[str, PeerReplication]) -> list[str]:
-        """Return the possible successors, if this leader trails them in storing or applying, or has diverged."""
-        node, unfit, earlier = self._node, why_unfit(self._node, self._node.id), {}
-        # Infinity is progress that cannot be compared. It counts only against a leader that is unfit.
-        progress = {id: inf if unfit and unfit.has_diverged else voters[id].checked_index for id in voters}
-        self._applied.append((self._clock, progress))
-        while self._applied[0][0] <= self._clock - (_UNFIT_SECONDS if unfit else _APPLY_SECONDS):
-            earlier = self._applied.popleft()[1]
-        # A successor must be past the entry that blocks this server, so leadership never moves in a circle.
-        # That may be any entry of the batch, and members divide the log into batches differently.
-        ahead = [id for id, at in earlier.items() if at >= node.fsm.batch_end and (unfit or at < inf)]
-        # Slow events may each end before the silence causes an election.
-        return [
-            id for id in voters if (id in ahead or self._clock < self._slow_until) and id in fit_members(node)
-        ]
-
-    # -- Evidence of lost packets --
+        if not is_elected(configuration, voters):
+            return []
+        return [voter for id, voter in voters.items() if not node.has_failed_to_serve(id)]
 
     def probe(self, oldest: InflightBatch | None) -> None:
         """Probe the voters if ``oldest`` has waited unusually long for its commit. Main thread only.
@@ -120,7 +204,9 @@ class GiveWay:
         The wait proves nothing, because a slow disk or a narrow link also causes it. Each voter therefore gets a
         request that is just larger than a packet, between two small ones.
         """
-        node, now, timeout = self._node, self._node.runtime.now(), self._node.config.election_timeout
+        node = self._node
+        now = node.runtime.now()
+        timeout = node.config.election_timeout
         usual_s = timeout / 4 + min(self._leadership.commit_s, 10 * timeout)
         if oldest is None or now - oldest.appended_at < usual_s:
             for peer in self._leadership.peers.values():
@@ -128,18 +214,23 @@ class GiveWay:
         elif now >= self._probe_at:
             packets = min(1 + int((now - oldest.appended_at) / timeout / 2), _MAX_PACKETS)
             self._probe_at = now + packets * timeout  # This leaves most of a narrow link to the entries.
-            # A filter may drop an entry for its content, and a tunnel may compress padding that is not random.
-            size, entry = packets * _PACKET_BYTES, max(oldest.logs, key=lambda entry: len(entry.data))
-            rest = size - len(entry.data) - len(entry.extensions)
-            entries, padding = ([entry], rest) if rest >= 0 else ([], size)
-            # Empty servers of Go and of releases before 0.5 accept term 0, but they lack the previous entry.
-            large = AppendEntriesRequest(node.header, 0, 1, 1, entries, outcomes=shake_128().digest(padding))
-            for id, peer in self._responding_voters().items():
+            large = self._large_probe(oldest, packets * _PACKET_BYTES)
+            for id, peer in _responding_voters(node, self._leadership).items():
                 node.spawn(f"size-{id}", partial(self._send_probes, peer, large, packets))
+
+    def _large_probe(self, oldest: InflightBatch, size: int) -> AppendEntriesRequest:
+        # A filter may drop an entry for its content, and a tunnel may compress padding that is not random.
+        entry = max(oldest.logs, key=lambda entry: len(entry.data))
+        entry_size = len(entry.data) + len(entry.extensions)
+        entries = [entry] if entry_size <= size else []
+        padding = shake_128().digest(size - entry_size if entries else size)
+        # Empty servers of Go and of releases before 0.5 accept term 0, but they lack the previous entry.
+        return AppendEntriesRequest(self._node.header, 0, 1, 1, entries, outcomes=padding)
 
     def _send_probes(self, peer: PeerReplication, large: AppendEntriesRequest, packets: int) -> None:
         small = replace(large, entries=[], outcomes=b"")
-        matched, before = peer.match_index, self._last_index(peer, small)
+        matched = peer.match_index
+        before = self._last_index(peer, small)
         is_lost = before is not None and self._last_index(peer, large, packets) is None
         # A log that has grown shows that the large request only waited for the peer's disk.
         peer.blocked_at = matched if is_lost and self._last_index(peer, small) == before else None
@@ -152,3 +243,53 @@ class GiveWay:
         except RaftError:
             return None
         return response.last_log if isinstance(response, AppendEntriesResponse) else None
+
+
+class _Applied(NamedTuple):
+    """One sample of the state machines."""
+
+    clock: float
+    indexes: dict[str, float | None]
+    has_leader_diverged: bool
+
+
+class TrailingStateMachine:
+    """Evidence that another voter applied this leader's current batch long ago, or that the leader has diverged."""
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+        self._samples: deque[_Applied] = deque()
+        self._ahead: list[str] = []
+
+    def sample(self, clock: float, voters: _Voters) -> None:
+        unfit = why_unfit(self._node, self._node.id)
+        indexes = {id: _applied_index(voter) for id, voter in voters.items()}
+        self._samples.append(_Applied(clock, indexes, unfit is not None and unfit.has_diverged))
+        self._ahead = []
+        while self._samples[0].clock <= clock - (_UNFIT_SECONDS if unfit else _APPLY_SECONDS):
+            earlier = self._samples.popleft()
+            self._ahead = [id for id in earlier.indexes if self._was_ahead(id, earlier, unfit is not None)]
+
+    def successors(self, voters: _Voters) -> list[PeerReplication]:
+        """Return the fit voters that are ahead."""
+        return [voter for id, voter in voters.items() if id in self._ahead and id in fit_members(self._node)]
+
+    def _was_ahead(self, id: str, earlier: _Applied, is_leader_unfit: bool) -> bool:
+        index = earlier.indexes[id]
+        if index is None or earlier.has_leader_diverged:
+            return is_leader_unfit  # Progress that cannot be compared counts only against an unfit leader.
+        # A successor must be past the entry that blocks this server, so leadership never moves in a circle.
+        # That may be any entry of the batch, and members divide the log into batches differently.
+        return index >= self._node.fsm.batch_end
+
+
+def _responding_voters(node: NodeContext, leadership: Leadership) -> _Voters:
+    is_voter = node.state.configuration.is_voter
+    recently = node.runtime.now() - node.config.election_timeout
+    return {id: peer for id, peer in leadership.peers.items() if is_voter(id) and peer.contact > recently}
+
+
+def _applied_index(voter: PeerReplication) -> float | None:
+    """Return how far the voter has applied the log, or None if it does not report that."""
+    index = voter.checked_index
+    return index if isfinite(index) else None

@@ -227,7 +227,7 @@ class Leader:
                 transition = Transition(RoleName.FOLLOWER)
             self._check_quorum.schedule()
             self._duplicate_check.poll()
-            self._give_way.probe(next(iter(self._inflight.in_flight), None))
+            self._give_way.packets.probe(next(iter(self._inflight.in_flight), None))
         if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:
             self._appender.append_queued()
         return transition

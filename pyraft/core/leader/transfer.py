@@ -91,7 +91,7 @@ class LeadershipTransfer:
         is_behind = self._match_index(target.id) < self._node.state.log.last.index
         if not self._is_forced and (is_behind or self._poll_fitness(target.id) is not None):
             return
-        if not self._release_lease(target):
+        if not self._release_lease(target) or self._poll_silence(target):
             return
         self._sent_timeout_now = True
         # The target and then the voters store a vote, which takes each of them up to two syncs.
@@ -115,6 +115,8 @@ class LeadershipTransfer:
             unfit := why_unfit(self._node, target.id, needs_majority=True)
         ):
             self._fail(unfit.reason)
+        elif self._poll_silence(target):
+            self._fail(f"{target.id} did not respond in time")
         else:
             self._fail(
                 f"{target.id} did not catch up in time: it has entries up to {self._match_index(target.id)} "
@@ -145,6 +147,20 @@ class LeadershipTransfer:
         node = self._node
         commit_s = node.leadership.commit_s if node.leadership else 0.0
         self._deadline = node.runtime.now() + adaptive_timeout(node.config, commits * commit_s)
+
+    def _poll_silence(self, target: Server) -> bool:
+        """Return whether the target may have timed out while this leader fell silent to give way.
+
+        It would reject TimeoutNow until the next heartbeat, whose response then has ``advance`` called.
+        """
+        node = self._node
+        if node.leadership is None or not node.has_failed_to_serve(node.id):
+            return False
+        peer = node.leadership.peers.get(target.id)
+        if peer is None or node.runtime.now() < peer.contact + node.config.heartbeat_timeout:
+            return False
+        peer.awaited_until = self._deadline
+        return True
 
     def _release_lease(self, target: Server) -> bool:
         """End the read lease, and return whether a quorum is free to vote for the target.

@@ -97,10 +97,11 @@ SLOW_MEMBERS = Suite(
     (
         ("late-vote-ignored", "core/roles/candidate.py", "self._allow_for(event.elapsed_s)", "pass"),
         ("timeouts-do-not-adapt", "core/rules/timing.py", "2 * latest_s", "0"),
+        ("target-has-timed-out", "core/leader/transfer.py", " or self._poll_silence(target)", ""),
         (
             "leader-gives-way-repeatedly",
             "core/leader/give_way.py",
-            " and not node.has_failed_to_serve(id)",
+            " if not node.has_failed_to_serve(id)",
             "",
         ),
         (
@@ -119,8 +120,8 @@ PROGRESS = Suite(
         (
             "successor-hangs-on-the-same-entry",
             "core/leader/give_way.py",
-            "at >= node.fsm.batch_end and ",
-            "",
+            "index >= self._node.fsm.batch_end",
+            "True",
         ),
         (
             "idle-state-machine-is-stalled",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from pyraft import RaftState
 from tests.support.write_scripts import WriteScript, is_leading
 
 FOREVER = 1000.0
@@ -60,12 +61,20 @@ def test_hung_leader_is_replaced_although_one_voter_is_behind(part, size, peer):
         assert_replaced(script, n1, 5)
 
 
-def test_voter_that_keeps_catching_up_excuses_a_hung_leader_for_at_most_30_timeouts():
-    with timed(max_append_entries=1, max_inflight_appends=1) as (script, n1, n2, _):
+def test_voter_that_keeps_catching_up_does_not_excuse_a_hung_leader():
+    with timed(max_append_entries=1, max_inflight_appends=1) as (script, n1, n2, n3):
         script.network.slow(n1.address, n2.address, 0.45)
         script.write(n1, *[b"a"] * 90).result(5)
         hang(script, n1, "main thread")
-        assert_replaced(script, n1, 35)
+        script.until(lambda: is_leading(n3), 5)
+
+
+def test_voter_whose_disk_hangs_excuses_a_hung_leader_for_at_most_30_timeouts():
+    with timed() as (script, n1, n2, n3):
+        script.slow_disk(n2, FOREVER)
+        script.write(n1, b"a").result(1)
+        hang(script, n1, "main thread")
+        script.until(lambda: n3.raft.state is RaftState.CANDIDATE, 35)
 
 
 def test_leader_that_hangs_on_its_first_entry_is_replaced():

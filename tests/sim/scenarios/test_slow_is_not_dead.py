@@ -327,3 +327,27 @@ def test_a_leader_whose_writes_end_just_before_an_election_gives_way(start, seco
     load(cluster, leader, 10, 0.25)
 
     assert cluster.leader() is not leader
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_a_slow_leader_hands_over_after_two_writes_although_the_target_has_timed_out(start, seed):
+    cluster = settled(start, seed=seed)
+    leader = cluster.leader()
+    cluster.slow_disk(leader, 2.2)
+
+    load(cluster, leader, 5.5)
+
+    assert cluster.leader() is not leader
+
+
+def test_slow_writes_between_quick_ones_keep_the_leader(start):
+    cluster = settled(start)
+    leader = cluster.leader()
+    term = leader.raft.term
+
+    for seconds in 1.8, 0, 1.8, 0:
+        cluster.slow_disk(leader, seconds)
+        submit(cluster, leader).result(5)
+        cluster.run(0.5)
+
+    assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
