@@ -100,8 +100,8 @@ class FsmRunner:
         """
         self.applied_index = 0
         self._applied_term = 0
-        self.pace = Pace()
-        self.apply_pace = self.pace if disk is None else Pace()
+        self.pace = Pace(runtime.measured)
+        self.apply_pace = self.pace if disk is None else Pace(runtime.measured)
         self._configuration, self._configuration_index = Configuration(), 0  # as of applied_index
         if restored is not None:
             self._set_position(restored)

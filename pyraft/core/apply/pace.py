@@ -2,12 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import NamedTuple
+
 _AVERAGED_ENTRIES, _AVERAGED_SECONDS = 64, 2.0
 """The span of the average is the shorter of these, so that a few slow commands suffice to change it."""
+_SLOW_SECONDS = 0.1
+"""A shorter batch moves the average too little to hold commands back."""
+_OUTLIER_FACTOR = 10
+"""An outlier takes ten times as long as the next batch, but under a tenth of the time since the last slow one."""
+
+
+class _Outlier(NamedTuple):
+    """A slow batch that may prove to be the only one."""
+
+    seconds: float
+    entries: int
+    average_before: float
 
 
 class Pace:
     """The time that entries have recently taken. The FSM thread records it, and any thread may read it.
+
+    A slow batch counts at once, because it may begin an overload. It is forgotten if it proves to be an outlier.
+    Otherwise it would limit admission to a few commands per round trip, which correct the average only slowly.
 
     Attributes:
         entries: The number of entries measured.
@@ -15,12 +33,25 @@ class Pace:
         batch_seconds: An upper bound on the part of a batch's time that does not depend on its size.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
         self.entries = 0
         self.entry_seconds = self.batch_seconds = 0.0
+        self._clock = clock
+        self._slow_at: float | None = None
+        self._outlier: _Outlier | None = None
 
     def record(self, seconds: float, count: int) -> None:
         """Record that a batch of ``count`` entries, at least one, took ``seconds``."""
+        if seconds > _SLOW_SECONDS:
+            now = self._clock()
+            is_rare = self._slow_at is None or now - self._slow_at > _OUTLIER_FACTOR * seconds
+            self._outlier = _Outlier(seconds, count, self.entry_seconds) if is_rare else None
+            self._slow_at = now
+        elif (outlier := self._outlier) is not None:
+            self._outlier = None
+            # One cheap entry, such as a barrier, does not outweigh many slow ones.
+            if count >= outlier.entries and _OUTLIER_FACTOR * seconds < outlier.seconds:
+                self.entry_seconds = outlier.average_before
         expected, span = count * self.entry_seconds, self.entries + count
         # This runs before a caller is woken, and comparisons are cheaper than min() and max().
         by_count = count / (span if span < _AVERAGED_ENTRIES else _AVERAGED_ENTRIES)

@@ -46,7 +46,9 @@ class Admission:
             ):
                 return 0  # Let the commands gather, because each batch has a cost of its own.
             seconds = max(seconds, _MIN_BACKLOG_BATCHES * pace.batch_seconds)
-        limit = min(seconds / max(pace.entry_seconds, 1e-9), _UNMEASURED_ENTRIES + pace.entries)
+        limit = seconds / max(pace.entry_seconds, 1e-9)
+        if pace.entries < _UNMEASURED_ENTRIES / 2:  # The first full batch is the measurement.
+            limit = min(limit, _UNMEASURED_ENTRIES)
         if backlog < limit:
             return ceil(limit / 2)
         return max(share - sum(sent), 0)

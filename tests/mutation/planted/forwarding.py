@@ -129,6 +129,8 @@ OVERLOAD = Suite(
             "return max(share - sum(sent), 0)",
             "return 0",
         ),
+        ("overload-outlier-is-kept", "core/apply/pace.py", "if is_rare else", "if False else"),
+        ("overload-all-are-outliers", "core/apply/pace.py", "if is_rare else", "if True else"),
     ),
 )
 

@@ -190,6 +190,23 @@ def test_one_slow_command_does_not_fail_later_ones(seconds, timeouts):
         assert outcomes([cluster.submit(1, timeout, 0) for timeout in timeouts * 30]).keys() == {SUCCESS}
 
 
+@pytest.mark.parametrize("seconds", [0.3, 1])
+def test_occasional_slow_command_does_not_throttle_a_distant_member(seconds):
+    with Loaded() as cluster:
+        cluster.network.conditions.delay = 0.075
+        for _ in range(2):
+            cluster.run(10 * seconds)
+            cluster.submit(1, None, seconds).result(10)
+            assert outcomes([cluster.submit(1, 2, 0) for _ in range(200)]).keys() == {SUCCESS}
+
+
+def test_slow_commands_that_alternate_with_quick_ones_are_not_outliers():
+    with Loaded() as cluster:
+        for cost in [0.2, 0] * 10:
+            cluster.submit(1, None, cost).result(5)
+        check_shedding([cluster.submit(1, 4, cost) for cost in [0.2, 0] * 100], 40, unknown=2)
+
+
 @pytest.mark.parametrize("seconds", [0.1, 0.6])
 def test_batches_grow_if_their_size_costs_nothing(seconds):
     with Loaded(SlowBatches) as cluster:
