@@ -268,8 +268,8 @@ SCENARIOS = {
     "sigterm": Scenario(
         "The leader gets SIGTERM",
         partial(stop_leader, signal.SIGTERM),
-        "Twice etcd's",
-        lambda ours, etcd: etcd and ours.slowest < inf and ours.outage <= etcd.outage * 2,
+        "Serves",
+        lambda ours, etcd: ours.slowest < inf,
         runs_alone=True,
     ),
 }

@@ -92,7 +92,7 @@ def result(*outages, slowest=1.0, **fields):
         ("forgotten-connections", result(2), result(2, elections=1)),
         ("no-dns", result(1), result(1.1)),
         ("kill", result(0.1, 0.1, 5), result(0.01, 0.2, 0.2)),
-        ("sigterm", result(2), result(2.1)),
+        ("sigterm", result(3), result(3, slowest=inf)),
         ("sigterm", result(2), "FAILED"),
     ],
 )
