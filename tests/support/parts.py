@@ -26,6 +26,7 @@ QUICK = (
     "tests/e2e/cli/test_writes.py",
     "tests/e2e/docs/test_readme.py",
     "tests/sim/safety/",
+    "tests/sim/scenarios/test_healthy_clusters.py",
     "tests/sim/smoke/test_digests.py",
 )
 """The paths whose tests are quick, unless they are marked as slow."""
