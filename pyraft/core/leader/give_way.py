@@ -196,7 +196,10 @@ class LostPackets:
         # This server's log is longer, so a successor must win without its vote.
         if not is_elected(configuration, voters):
             return []
-        return [voter for id, voter in voters.items() if not node.has_failed_to_serve(id)]
+        untried = [id for id in voters if not node.has_failed_to_serve(id)]
+        # A transfer to a voter that has diverged fails, even if it is forced.
+        faults = {id: why_unfit(node, id, needs_majority=True) for id in untried}
+        return [voters[id] for id, unfit in faults.items() if unfit is None or not unfit.has_diverged]
 
     def probe(self, oldest: InflightBatch | None) -> None:
         """Probe the voters if ``oldest`` has waited unusually long for its commit. Main thread only.
