@@ -124,8 +124,8 @@ def test_thresholds_are_lowered_in_every_module_that_imports_them_and_then_resto
     assert {name: values(name) for name in defaults} == defaults
 
 
-def give_way_only_once(self, voters, better=GiveWay._better_appliers):
-    return [] if self._retry_at else better(self, voters)
+def give_way_only_once(self, successors, can_commit, transfer=GiveWay._transfer):
+    transfer(self, [] if self._retry_at and can_commit else successors, can_commit=can_commit)
 
 
 def reuse_channels_that_owe_a_response(self, abort=DirectReads._abort):
@@ -158,7 +158,7 @@ def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
         (ReadIndexRounds, "fail_all", lambda *_: None, "ambush", "rest"),
         (LeadershipTransfer, "advance", lambda *_: None, "lasting fault", "I14"),
         (ForwardedCommands, "add", accept_any_term, "ambush", "I11"),
-        (GiveWay, "_better_appliers", give_way_only_once, "lasting fault", "I14"),
+        (GiveWay, "_transfer", give_way_only_once, "lasting fault", "I14"),
         (DirectReads, "_abort", reuse_channels_that_owe_a_response, "ambush", "I13"),
         (Admission, "room", lambda *_: 100, "overload", "latency"),
         (LeaderPriority, "_is_held", lambda _: False, "priorities", "office"),
