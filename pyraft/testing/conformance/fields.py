@@ -31,7 +31,7 @@ def field_types(kind: Any) -> dict[str, Any]:
     """Return the type of each field of a dataclass or of ``Log``, by name."""
     if kind is not Log:
         return get_type_hints(kind)
-    state = Log().__getstate__()[1]  # A compiled Log has neither annotations nor a signature.
+    state = Log().__getstate__()[1]
     return {name.lstrip("_"): type(value) for name, value in state.items() if name != "encoded"}
 
 

@@ -13,7 +13,6 @@ import socket
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -34,12 +33,15 @@ class _Binding(NamedTuple):
 
 
 _bindings: WeakKeyDictionary[object, _Binding] = WeakKeyDictionary()
+_has_fork_handlers: bool | None = None
 _has_warned = False
 
 
 def bind_and_register(server: object, bind: Callable[[], int]) -> int:
     """Call ``bind`` and return its port, which forked children release until ``server`` is unregistered."""
-    _has_fork_handlers()  # gRPC has read the variable by now, and ignores later changes.
+    global _has_fork_handlers
+    if _has_fork_handlers is None:  # gRPC has read the variable by now, and ignores later changes.
+        _has_fork_handlers = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() not in _FALSE
     before = _open_sockets()
     port = bind()
     _bindings[server] = _Binding(port, _open_sockets() - before)
@@ -51,14 +53,9 @@ def unregister(server: object) -> None:
     _bindings.pop(server, None)
 
 
-@cache
-def _has_fork_handlers() -> bool:
-    return os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "1").lower() not in _FALSE
-
-
 def _warn_in_parent() -> None:
     global _has_warned
-    if _bindings and _has_fork_handlers() and not _has_warned:
+    if _bindings and _has_fork_handlers and not _has_warned:
         _has_warned = True
         _log.warning(
             "this process forked while a gRPC transport is running. gRPC's fork handlers can kill the child "
