@@ -117,7 +117,8 @@ class WriteScript(SimCluster):
 
     def _start(self, server):
         super()._start(server)
-        server.raft._node.receive = partial(self._receive, server)
+        if server.boot_error is None:
+            server.raft._node.receive = partial(self._receive, server)
 
     def _deliver(self, server, rpc):
         node = server.raft._node

@@ -1,0 +1,27 @@
+"""A server that starts rebuilds exactly the state that it had, or does not start."""
+
+from contextlib import suppress
+
+from pyraft import FSMFailedError
+from tests.support.write_scripts import Journal, WriteScript
+
+
+def test_complete_log_is_not_replayed_onto_a_half_restored_state(monkeypatch):
+    def restore_half(self, source):
+        self.commands = source.read().splitlines()[:1]
+        raise ValueError("unknown record")
+
+    with WriteScript() as (script, n1, n2, _):
+        script.write(n1, b"a", b"b")
+        script.finish()
+        n2.raft.snapshot().result(1)
+        # The simulator would end the run at the logged error, before any harm is done.
+        monkeypatch.setattr(script.scheduler, "fail", lambda *_: None)
+        with monkeypatch.context() as patch, suppress(FSMFailedError):
+            patch.setattr(Journal, "restore", restore_half)
+            script.restart(n2)
+        if n2.boot_error:
+            script.restart(n2)
+        script.write(n1, b"c")
+
+        assert script.finish() == [b"a", b"b", b"c"]
