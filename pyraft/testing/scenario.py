@@ -467,6 +467,8 @@ def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> S
         "max_uncommitted_entries": rng.choice([3, 65536, 65536]),
     }
     client = ClientSpec(0.5 / timeout, keys=2, forward=rng.random() < 0.5)
+    if not is_service and Random(f"scenario/{scenario.seed}/tiny batches").random() < 0.4:
+        config["max_append_bytes"] = 100  # A few commands fit, but not with the headers of their entries.
     return replace(
         scenario,
         seconds=min(scenario.seconds, (5 if is_service else 12) * timeout),

@@ -59,6 +59,11 @@ class Requests:
         """Submit a few commands with ``forward=True``."""
         self.write(server, forward=True)
 
+    def forward_burst(self, server: SimServer) -> None:
+        """Forward commands from several threads at once, so that one request exceeds a small limit."""
+        for _ in range(6):
+            self.write(server, forward=True, count=1)
+
     def read(self, server: SimServer) -> None:
         """Make a linearizable read, and have a leader confirm its role."""
         timeout, checker = self._rng.choice(self.timeouts), self._cluster.checker

@@ -8,6 +8,7 @@ from math import inf
 from random import Random
 from typing import Any, TypeVar
 
+from ...checkers.futures import leader_term
 from ...cluster import SimCluster, SimServer
 from ...liveness.lasting import SLOW_FAULTS, inject
 from ..network import links_between
@@ -212,7 +213,8 @@ class Ambush(AimedFault):
         No step waits for a timeout, so this costs few heartbeats.
         """
         cluster, rng, leader, requests = self._cluster, self._rng, self._leader(), self._requests
-        bait, kinds = rng.choice([(requests.forward, ("ask",)), rng.choice(self._baits)])
+        forward = rng.choice([requests.forward, requests.forward_burst])
+        bait, kinds = rng.choice([(forward, ("ask",)), rng.choice(self._baits)])
         if rng.random() < 0.2:  # The request and its retry then wait side by side.
             self._hold(leader, "-main")
         bait(server)
@@ -292,6 +294,7 @@ class Ambush(AimedFault):
             is_election = observed.last_term != before[0]
             if is_election:
                 cluster.scheduler.spawn("fault-greeter", partial(self._greet, self._leader()))
+                cluster.scheduler.spawn("fault-reader", self._read_on_deposed)
             for server in cluster.servers.values():
                 is_stale = observed.seen(server.id).hard_state.term < observed.last_term
                 if self._rng.random() < (0.7 if is_stale else self._curiosity):
@@ -310,6 +313,15 @@ class Ambush(AimedFault):
                 if self._is_striking and cluster.checker.committed[-1].term < cluster.checker.last_term:
                     self._requests.read(rng.choice([leader, leader, rng.choice(_others(cluster))]))
                     cluster.scheduler.sleep(rng.uniform(0.001, 0.004))
+
+    def _read_on_deposed(self) -> None:
+        """Keep reading on deposed leaders. Each round that fails leaves them fewer peers to choose from."""
+        cluster = self._cluster
+        for _ in range(4):
+            cluster.scheduler.sleep(1.2 * _ROUND_TRIPS)
+            for server in cluster.servers.values():
+                if self._is_striking and 0 < leader_term(server) < cluster.checker.last_term:
+                    self._requests.read(server)
 
     def _restore(self, server: SimServer) -> None:
         """Start a user restore on the leader."""

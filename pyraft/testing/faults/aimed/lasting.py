@@ -67,6 +67,9 @@ class Lasting(AimedFault):
             if self._settle() is not leader:
                 self._requests.transfer(leader)
             leader = self._settle()
+        elif victims == [leader] and cluster.scheduler.random("onset").random() < 0.5:
+            leader = self._nominate(followers[0])
+            victims = [leader]
         self._requests.padding = min(MAX_MESSAGE_BYTES, cluster.config.max_command_bytes // 2)
         self._observe(fault, victims, leader, "" if twist == "successor" else twist)
         if twist == _NARROW:
@@ -79,6 +82,15 @@ class Lasting(AimedFault):
             leader = self._settle()
             self._observe(fault, [leader], leader, "")
 
+    def _nominate(self, server: SimServer) -> SimServer:
+        """Return ``server`` once it has stored its own vote, so that a fault meets its first steps as the leader."""
+        cluster, term = self._cluster, server.raft.term
+        self._requests.transfer(server)
+        is_candidate = cluster.scheduler.wait_until(
+            lambda: server.raft.term > term, cluster.now + self._timeout
+        )
+        return server if is_candidate else self._settle()
+
     def _observe(self, fault: str, victims: list[SimServer], leader: SimServer, twist: str) -> None:
         cluster, rng, requests = self._cluster, self._rng, self._requests
         situation = f"with {fault} on {', '.join(s.id for s in victims)} under the leader {leader.id}"
@@ -90,6 +102,8 @@ class Lasting(AimedFault):
         elections = _allowed_elections(fault, leader in victims, len(victims)) + _TWIST_ELECTIONS.get(
             twist, 0
         )
+        if cluster.current_leader() is not leader:  # It is about to win its election.
+            elections += 1
         leaders = cluster.checker.observed.leaders
         max_leaders, since = len(leaders) + elections, cluster.now
         end = since + patience * (2 if twist in _TWIST_ELECTIONS else 1.3)
@@ -159,6 +173,11 @@ class Lasting(AimedFault):
 
     def _start(self, fault: str, victims: list[SimServer], leader: SimServer) -> None:
         """Inject the faults that need no renewal."""
+        cluster = self._cluster
+        if fault in (_HUNG_MAIN, _BACKLOG) and cluster.current_leader() is not leader:
+            cluster.scheduler.wait_until(
+                lambda: cluster.current_leader() is leader, cluster.now + self._timeout
+            )
         for server in victims:
             if fault == _HUNG_MAIN:
                 self._hold(server, "-main")

@@ -115,7 +115,7 @@ class Triggers:
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         kind = _kind(request)
-        if kind in ("ask", "read", "vote", "pre-vote"):
+        if kind in ("ask", "read", "vote", "pre-vote", "entries"):
             self.release(lambda s: 0.5 * (s.kind == kind and {s.src, s.dst} == {src, dst}))
         self._sending(kind, "answered", src, dst)
 
