@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from queue import Empty
 from typing import Any, get_args
 
 from ..configuration import Server
@@ -236,9 +237,11 @@ def timed_out_call_is_marked_abandoned(pair: _Pair) -> None:
     """IncomingRpc.abandoned becomes True once the caller stops waiting, and a late response is harmless."""
     handler = pair.serve(lambda request: pair.granted() if request == pair.vote_request(8) else None)
     _expect_transport_error(lambda: pair.vote(_SHORT_TIMEOUT), "a call that gets no response")
-    if handler.received.empty():  # On a busy machine, the call may time out before it is sent.
+    try:
+        rpc = handler.received.get(timeout=_SHORT_TIMEOUT)
+    except Empty:  # On a busy machine, the call may time out before it is sent.
         _expect_transport_error(lambda: pair.vote(10 * _SHORT_TIMEOUT), "a call that gets no response")
-    rpc = handler.next("the request")
+        rpc = handler.next("the request")
     _eventually(lambda: rpc.abandoned, "IncomingRpc.abandoned stayed False after the caller timed out")
     rpc.respond(pair.granted())
     assert pair.vote(term=8) == pair.granted()
