@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import logging
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 
-from pyraft import RaftError, RaftFuture, RaftState
+from pyraft import RaftFuture, RaftState
 from pyraft.runtime import ThreadRuntime
 from pyraft.server import Server, server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import agreed_leader
 from tests.support.ports import free_ports
 
 
@@ -25,16 +26,7 @@ def servers(tmp_path):
             stack.enter_context(Server(tmp_path / id, id=id, address=address, **options))
             for id, address in members.items()
         ]
-        first = servers[0].raft
-
-        def leads():
-            if first.state is RaftState.FOLLOWER:
-                with suppress(RaftError):  # The server is still discovering its peers.
-                    first.campaign().result(WAIT_TIMEOUT)
-            return first.state is RaftState.LEADER
-
-        eventually(leads, "n1 leads")
-        eventually(lambda: all(peer.match for peer in first.status().peers.values()), "the peers respond")
+        assert agreed_leader(servers) is servers[0]
         yield servers
 
 
