@@ -97,7 +97,7 @@ class Attributes:
 
     def value_digest(self, value: Any) -> bytes:
         """Return a digest of one attribute's value, or empty bytes if it cannot be stored."""
-        with suppress(ConfigError):
+        with suppress(Exception):  # Whatever a TypeCodec raises here must not fail a log entry.
             return _checksum(pack_state({"": value}, sharing=False, types=self._types))
         return b""
 

@@ -82,9 +82,8 @@ class _Requests:
 
     def _hold(self, name: str) -> TransportError:
         self._record(name)
-        if (
-            not self._is_rejected
-        ):  # The limit is for a transport that runs the handler on the sender's thread.
+        # The limit is for a transport that runs the handler on the sender's thread.
+        if not self._is_rejected:
             self._released.wait(_TIMEOUT)
             self._released.wait(_SHORT_TIMEOUT)  # The sender times out first, even after a pause.
         return TransportError("boom 42")

@@ -29,6 +29,7 @@ from pyraft.server.gateway.migrations import Migrations
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
 from pyraft.store.dispatch import class_versions, differences
+from pyraft.store.domain import fit
 from pyraft.store.replicated import UpdateNeededError
 from tests.support.deployments import Deployment
 from tests.support.gateways import followers
@@ -154,6 +155,16 @@ def test_defaults_are_no_use_so_the_old_release_can_return(send):
 
         assert send(sim, New.add, Item(4)) == 4
         assert problems(sim) == [""] * 3
+
+
+def test_new_time_zone_does_not_load_the_earlier_ones_again(monkeypatch):
+    with deployed(Old) as sim:
+        sim.call(Old.add, time(1, tzinfo=ZoneInfo("Europe/Paris")))
+        decoded, can_decode = [], fit._can_decode
+        monkeypatch.setattr(fit, "_can_decode", lambda *args: decoded.append(args[1]) or can_decode(*args))
+        sim.call(Old.add, time(1, tzinfo=ZoneInfo("Asia/Tokyo")))
+
+    assert "Paris" not in str(decoded)
 
 
 def test_entry_outside_the_manifest_is_rejected_by_members_that_could_run_it():
