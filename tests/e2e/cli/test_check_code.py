@@ -164,8 +164,11 @@ def undeclared():
     return Undeclared()
 
 
-class WithClassVariable(Shop):
-    samples: ClassVar[tuple[Note, ...]] = ()
+def with_class_variable():
+    class WithClassVariable(Shop):  # A class warns of its undeclared types only once.
+        samples: ClassVar[tuple[Note, ...]] = ()
+
+    return WithClassVariable()
 
 
 @dataclass
@@ -349,7 +352,7 @@ def backups(request, tmp_path_factory):
         (Shop, "undeclared --strict", ["failed types"]),
         (
             Shop,
-            "WithClassVariable",
+            "with_class_variable",
             ["warning python:Note"] + ["warning types"] * (sys.version_info >= (3, 14)),
         ),
         (Shop, "WithComprehension", ["warning python:Board.rows"]),
