@@ -107,6 +107,7 @@ class NodeContext(NodeServices):
         self.lease_grant = LeaseGrant(runtime, state) if uses_leases else None  # See read_lease.py.
         # The ID of the last rejected non-member leader, so that it is logged only once.
         self.rejected_leader = ""
+        self.passed_to_fsm = 0  # The last index that rpc_handlers.apply_committed has handled.
         self.verified = 0, 0  # The term and the last index of the latest passed consistency check.
         # Whether this server has been running since its cluster's log held nothing but the first entries.
         self.is_founder = state.log.last.index == 1

@@ -207,6 +207,12 @@ def on_append_entries(
     if missing:  # Steps 3 and 4.
         if missing[0].index <= state.commit_index:
             return _reject_conflict(node, request, missing[0].index)
+        if _awaits_commit(node):
+            # The checks above have shown that the entries before the missing ones are the leader's. Those that
+            # are committed need not wait for this write.
+            before = state.commit_index
+            state.advance_commit(min(commit, missing[0].index - 1))
+            apply_committed(node, before)
         error = _store_missing(node, request, list(missing), commit)
         if error is not None:
             return error
@@ -375,8 +381,13 @@ def _append_reply(
         state.log.last.index,
         success,
         no_retry_backoff,
-        awaits_commit=bool(node.fsm.forwarded.placements) or node.awaits_commit(),
+        awaits_commit=_awaits_commit(node),
     )
+
+
+def _awaits_commit(node: NodeContext) -> bool:
+    """Return whether a caller on this server is waiting for entries to be applied."""
+    return bool(node.fsm.forwarded.placements) or node.awaits_commit()
 
 
 def _leader_has_diverged(state: NodeState, request: AppendEntriesRequest, upto: int) -> bool:
@@ -545,15 +556,16 @@ _DEPRECATED_ENTRY_TYPES = {
 
 
 def apply_committed(node: NodeContext, before: int) -> None:
-    """Pass the entries committed after index ``before`` to the FSM.
+    """Pass the entries committed after index ``before`` to the FSM, unless an earlier call has passed them.
 
-    Call this after sending the response. Otherwise the FSM thread could take the GIL first, which would delay
-    the leader and its client.
+    If no local caller is waiting, call this after sending the response. Otherwise the FSM thread could take the
+    GIL first, which would delay the leader and its client.
     """
     state = node.state
-    commit = state.commit_index
+    before, commit = max(before, node.passed_to_fsm), state.commit_index
     if commit == before:
         return
+    node.passed_to_fsm = commit
     logs = state.log.recent(before + 1, commit)
     if logs is None or not state.log.is_in_memory(node.fsm.applied_index + 1):
         # The FSM is far behind. It reads the entries from the log later, so that its backlog uses no memory.

@@ -70,8 +70,14 @@ class SteppedLeader:
         futures = [ApplyFuture(self.node.runtime) for _ in commands]
         for command, future in zip(commands, futures, strict=True):
             self.node.proposals.put((LogType.COMMAND, command, b"", future))
-        self.leader._appender.append_queued()
+        self.append_queued()
         return futures
+
+    def append_queued(self):
+        """Let the leader write its next batch, although earlier ones may be uncommitted."""
+        self.leader._appender.append_queued()
+        if self.leader._batch_delay.awaits_commit:
+            self.leader._appender.append_queued()
 
     def change(self, kind, id, address=None, timeout=None):
         future = IndexFuture(self.node.runtime)

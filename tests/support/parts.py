@@ -26,6 +26,7 @@ QUICK = (
     "tests/e2e/cli/test_writes.py",
     "tests/e2e/docs/test_readme.py",
     "tests/sim/safety/",
+    "tests/sim/scenarios/test_group_commit.py",
     "tests/sim/scenarios/test_healthy_clusters.py",
     "tests/sim/smoke/test_digests.py",
 )

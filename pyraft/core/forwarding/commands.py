@@ -5,6 +5,10 @@ The FSM thread then decides each outcome from the entries that it applies (apply
 commands in order: only one request is without a response at a time, and nothing is sent in a new term until the
 fate of every command of an earlier term is settled.
 
+The leader responds when it begins a write, so the next request would wait for that whole write and shut out the
+commands that arrive meanwhile. On the leader itself, those commands join the waiting request. A follower instead
+sends its request shortly before the write is expected to end.
+
 A request is a header, the sizes of each command's data and extensions, and their bytes. Receivers ignore trailing
 bytes in requests and responses.
 """
@@ -33,6 +37,10 @@ _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands 
 _SIZES_BYTES = 8  # per command
 _MAX_BATCH_DELAY = 0.01  # seconds
 _FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
+_MAX_GATHER_SECONDS = 0.25
+"""The longest that a request collects commands. Behind a stuck write, later ones can still fail as not applied."""
+_GATHER_SHARE = 0.75
+"""The part of a write for which a follower collects commands. The rest allows for an error in the estimate."""
 _OVERLOADED = "the cluster is overloaded: the timeout cannot be met. Nothing was changed; retry later"
 _GRACE_SECONDS = 0.25
 """The longest that a new command keeps its place against the estimate, which one slow command may have inflated."""
@@ -64,6 +72,8 @@ class _Request(NamedTuple):
     batch: Batch[Command]
     placement: Placement
     sent_at: float
+    offered: list[tuple[bytes, bytes]] | None
+    """If this server is the leader, the commands of which its main thread will take a prefix."""
 
 
 class CommandForwarder(Forwarder[Command]):
@@ -81,6 +91,7 @@ class CommandForwarder(Forwarder[Command]):
         self._number = 0  # of the latest request
         self._unanswered: _Request | None = None
         self._must_query = False  # whether the RPC for the unanswered request has failed
+        self._gather_s = 0.0  # the pause between the latest response and the next request
 
     # -- sending --
 
@@ -106,6 +117,7 @@ class CommandForwarder(Forwarder[Command]):
         request, node = self._unanswered, self._node
         if (
             request is not None
+            and request.offered is None
             and request.batch.term < node.state.hard_state.term
             and (self._must_query or node.runtime.now() >= request.sent_at + node.config.election_timeout)
         ):
@@ -118,36 +130,88 @@ class CommandForwarder(Forwarder[Command]):
         node = self._node
         if self._in_flight and next(iter(self._in_flight)).term != term:
             return
-        if self._unanswered is not None:
-            if self._must_query:
-                self._request(leader, self._unanswered, [])
+        request = self._unanswered
+        if request is not None and request.offered is None:
+            if self._must_query and leader.id != node.id:
+                self._request(leader, request, [])
+            return
         # Only members get the entries.
-        elif (
-            self._waiting
-            and node.state.configuration.find(node.id) is not None
-            and (count := self._admit(term))
-        ):
-            batch = self._next_batch(term, count, node.config.max_append_bytes)
-            placement = Placement(
-                term,
-                batch.proposals,
-                node.fsm.applied_index,
-                lambda offsets: self._inbox.put(partial(self._on_settled, batch, offsets)),
-            )
-            node.fsm.forwarded.placements[placement] = None  # before any of its entries can exist
-            self._number += 1
-            self._unanswered = _Request(batch, placement, node.runtime.now())
-            self._request(leader, self._unanswered, batch.proposals)
+        if not self._waiting or node.state.configuration.find(node.id) is None:
+            return
+        if request is not None:
+            self._offer_more(request)
+        elif count := self._admit(term):
+            self._start_request(leader, self._next_batch(term, count, node.config.max_append_bytes))
 
-    def _admit(self, term: int) -> int:
+    def _start_request(self, leader: Server, batch: Batch[Command]) -> None:
+        node = self._node
+        placement = Placement(
+            batch.term,
+            batch.proposals,
+            node.fsm.applied_index,
+            lambda offsets: self._inbox.put(partial(self._on_settled, batch, offsets)),
+        )
+        offered = _contents(batch.proposals) if leader.id == node.id else None
+        request = self._unanswered = _Request(batch, placement, node.runtime.now(), offered)
+        self._number += 1
+        if offered is None:
+            node.fsm.forwarded.placements[placement] = None  # before any of its entries can exist
+            self._request(leader, request, batch.proposals)
+        else:
+            respond = partial(self._on_taken, request)
+            node.inbox.put(CommandsForwarded(respond, batch.term, self._sender, self._number, offered))
+
+    def _offer_more(self, request: _Request) -> None:
+        """Add waiting commands to this server's request to itself.
+
+        This needs no lock. The main thread takes a prefix, and ``_place`` queues the rest again, including any
+        commands that were added too late.
+        """
+        batch, offered, config = request.batch, request.offered, self._node.config
+        assert offered is not None
+        if self._node.runtime.now() < request.sent_at + _MAX_GATHER_SECONDS:
+            count = len(offered) + self._admit(batch.term, len(offered))
+            self._extend(batch, count, config.max_append_bytes)
+            offered.extend(_contents(batch.proposals[len(offered) :]))
+
+    def _on_taken(self, request: _Request, response: range | RaftError) -> None:
+        """Handle this server's response to itself, on the main thread and before the entries exist.
+
+        That response cannot be lost, so the FSM thread learns of the request only now that its size is final.
+        """
+        indexes = response if isinstance(response, range) else range(0)
+        limit = self._node.config.max_command_bytes
+        self._inbox.put(partial(self._place, request, indexes.start, len(indexes), limit))
+        if indexes:
+            request.placement.indexes = indexes
+            self._node.fsm.forwarded.placements[request.placement] = None
+
+    def _gather_after(self, request: _Request) -> None:
+        """Delay the next request by most of the time that this one has waited, here and at the leader."""
+        now = self._node.runtime.now()
+        self._round_trip_s = min(self._round_trip_s, now - request.sent_at)
+        waited = self._gather_s + now - request.sent_at - self._round_trip_s
+        # Without the limit of one write, a request that has missed a batch would make the next one miss it too.
+        write_s = self._node.metrics.log_write_latest_seconds
+        self._gather_s = min(_GATHER_SHARE * min(waited, write_s), _MAX_GATHER_SECONDS)
+        self._not_before = now + self._gather_s
+
+    def _admit(self, term: int, offered: int = 0) -> int:
         """Return how many waiting commands to send now, after failing those among them that would be too late.
 
         The estimate may be wrong, so a command fails before its deadline only to let a later one pass.
+
+        Args:
+            offered: The number of commands that the request already has.
         """
         admission, waiting, now = self.admission, self._waiting, self._node.runtime.now()
-        backlog = admission.backlog(self._last_index if self._in_flight else 0)
+        backlog = admission.backlog(self._last_index if self._in_flight else 0) + offered
         sent = [len(batch.proposals) for batch in self._in_flight]
-        room = min(admission.room(backlog, sent), len(waiting), self._node.config.max_append_entries)
+        room = min(
+            admission.room(backlog, sent),
+            len(waiting),
+            max(self._node.config.max_append_entries - offered, 0),
+        )
         if (
             not room
             or now + admission.seconds_needed(backlog + room, len(waiting), inf) <= self._next_deadline
@@ -176,17 +240,14 @@ class CommandForwarder(Forwarder[Command]):
     def _request(self, leader: Server, request: _Request, commands: list[Command]) -> None:
         """Send the commands of ``request`` or, without ``commands``, ask what has become of them."""
         self._must_query = False
-        header = request.batch.term, self._sender, self._number
-        if leader.id == self._node.id:
-            response = self._submit(*header, [(command.data, command.extensions) for command in commands])
-        else:
-            parts = [part for command in commands for part in (command.data, command.extensions)]
-            sizes = struct.pack(f">{len(parts)}I", *map(len, parts))
-            data = b"".join([_REQUEST.pack(*header, len(commands)), sizes, *parts])
-            seconds = self._node.config.election_timeout * 2 + len(data) / self._bandwidth
-            response = self.channel.call(leader, data, seconds)
-            if len(data) > _MIN_BYTES_PER_SECOND:
-                self._when_done(response, partial(self._estimate_bandwidth, len(data), request.sent_at))
+        header = _REQUEST.pack(request.batch.term, self._sender, self._number, len(commands))
+        parts = [part for command in commands for part in (command.data, command.extensions)]
+        sizes = struct.pack(f">{len(parts)}I", *map(len, parts))
+        data = b"".join([header, sizes, *parts])
+        seconds = self._node.config.election_timeout * 2 + len(data) / self._bandwidth
+        response = self.channel.call(leader, data, seconds)
+        if len(data) > _MIN_BYTES_PER_SECOND:
+            self._when_done(response, partial(self._estimate_bandwidth, len(data), request.sent_at))
         self._when_done(response, partial(self._on_response, request, not commands))
 
     def _estimate_bandwidth(self, size: int, sent_at: float, _: object) -> None:
@@ -201,10 +262,9 @@ class CommandForwarder(Forwarder[Command]):
         if error is None and len(response.result()) >= _RESPONSE.size:
             is_leader, first, count, limit = _RESPONSE.unpack_from(response.result())
             if is_leader or not is_query:  # A former leader no longer knows what it appended.
-                self._place(request, first, count)
-                if is_leader and not count:
-                    too_large = partial(_too_large, limit)
-                    self._drop_waiting(lambda command: command.size - _SIZES_BYTES > limit, too_large)
+                self._place(request, first, count, limit if is_leader else None)
+                if count:
+                    self._gather_after(request)
                 return
         self._back_off(request.batch.term, has_failed=True)
         if isinstance(error, NotDeliveredError) and not is_query:
@@ -212,8 +272,12 @@ class CommandForwarder(Forwarder[Command]):
         else:
             self._must_query = True
 
-    def _place(self, request: _Request, first: int, count: int) -> None:
-        """Record that the leader appended the first ``count`` commands from index ``first``, and no others."""
+    def _place(self, request: _Request, first: int, count: int, limit: int | None = None) -> None:
+        """Record that the leader appended the first ``count`` commands from index ``first``, and no others.
+
+        Args:
+            limit: The leader's ``max_command_bytes``, if it is known.
+        """
         batch, fsm = request.batch, self._node.fsm
         self._unanswered = None
         if count:
@@ -226,6 +290,9 @@ class CommandForwarder(Forwarder[Command]):
             fsm.forwarded.placements.pop(request.placement, None)
             self._finish(batch, batch.proposals)
             self._back_off(batch.term)
+            if limit is not None:
+                too_large = partial(_too_large, limit)
+                self._drop_waiting(lambda command: command.size - _SIZES_BYTES > limit, too_large)
 
     def _on_settled(self, batch: Batch[Command], retries: list[int]) -> None:
         if self._unanswered is not None and self._unanswered.batch is batch:
@@ -233,6 +300,8 @@ class CommandForwarder(Forwarder[Command]):
         # A response may have arrived meanwhile. What it rejected is queued already, and must not be queued twice.
         if batch in self._in_flight:
             self._finish(batch, [batch.proposals[i] for i in retries if i < len(batch.proposals)])
+        if not self._in_flight:
+            self._end_backoff()  # The write that ``_gather_after`` waits for has ended.
 
     def _ask(self, leader: Server, request: bytes, seconds: float) -> RaftFuture[bytes]:
         return self.channel.call(leader, request, seconds)
@@ -271,6 +340,10 @@ class CommandForwarder(Forwarder[Command]):
 
         self._node.inbox.put(CommandsForwarded(respond, term, sender, number, commands))
         return response
+
+
+def _contents(commands: list[Command]) -> list[tuple[bytes, bytes]]:
+    return [(command.data, command.extensions) for command in commands]
 
 
 def _too_large(limit: int) -> CommandTooLargeError:

@@ -62,6 +62,7 @@ class Batch(Generic[P]):
     def __init__(self, term: int, proposals: list[P]) -> None:
         self.term = term
         self.proposals = proposals
+        self.size = sum(pending.size for pending in proposals)
 
 
 class Forwarder(ABC, Generic[P]):
@@ -90,6 +91,8 @@ class Forwarder(ABC, Generic[P]):
         self._next_deadline = inf  # A lower bound on the deadlines that have not been acted on.
         self._leaderless_since = inf
         self._not_before = 0.0
+        self._poll_seconds = _POLL_SECONDS
+        self._round_trip_s = inf  # The shortest time that the current leader has taken to respond.
         # The leader and term of the latest probe, and whether that leader accepts forwarded proposals.
         self._probed: tuple[Server, int] | None = None
         self._has_passed_probe = False
@@ -189,7 +192,7 @@ class Forwarder(ABC, Generic[P]):
         is_idle = not self._waiting and not self._in_flight
         if is_idle:
             self._leaderless_since = inf
-        seconds = 0.0 if self._is_stopping else None if is_idle else _POLL_SECONDS
+        seconds = 0.0 if self._is_stopping else None if is_idle else self._poll_seconds
         event = self._inbox.take(self._node.runtime.deadline(seconds))
         now = self._node.runtime.now()
         while event is not None:
@@ -203,6 +206,9 @@ class Forwarder(ABC, Generic[P]):
         self._leaderless_since = min(self._leaderless_since, now) if known is None else inf
         if now >= min(self._next_deadline, self._leaderless_since + _MAX_LEADERLESS_SECONDS):
             self._expire(now)
+        self._poll_seconds = _POLL_SECONDS
+        if self._waiting and now < self._not_before:
+            self._poll_seconds = min(self._not_before - now, _POLL_SECONDS)
         if known is None or now < self._not_before or self._is_stopping:
             return
         leader = Server(*known)
@@ -213,11 +219,12 @@ class Forwarder(ABC, Generic[P]):
             # one unknown. So does a leader that has died, so the probe is repeated after every failure.
             self._probed, self._has_passed_probe = (leader, term), False
             probe = self._ask(leader, b"", max(self._node.config.election_timeout * 2, 1.0))
-            self._when_done(probe, partial(self._on_probed, leader, term))
+            self._when_done(probe, partial(self._on_probed, leader, term, now))
 
-    def _on_probed(self, leader: Server, term: int, response: RaftFuture[bytes]) -> None:
+    def _on_probed(self, leader: Server, term: int, sent_at: float, response: RaftFuture[bytes]) -> None:
         if self._probed != (leader, term):
             return
+        self._round_trip_s = self._node.runtime.now() - sent_at
         error = response.exception()
         self._has_passed_probe = error is None
         if error is not None:
@@ -279,14 +286,17 @@ class Forwarder(ABC, Generic[P]):
 
     def _next_batch(self, term: int, max_count: int, max_bytes: int) -> Batch[P]:
         """Mark the oldest waiting proposals as in flight, and return them. The first may exceed ``max_bytes``."""
-        waiting = self._waiting
-        proposals = [waiting.popleft()]
-        size = proposals[0].size
-        while waiting and len(proposals) < max_count and (size := size + waiting[0].size) <= max_bytes:
-            proposals.append(waiting.popleft())
-        batch = Batch(term, proposals)
+        batch = Batch(term, [self._waiting.popleft()])
         self._in_flight[batch] = None
+        self._extend(batch, max_count, max_bytes)
         return batch
+
+    def _extend(self, batch: Batch[P], max_count: int, max_bytes: int) -> None:
+        """Move the oldest waiting proposals to ``batch`` as long as it stays within the limits."""
+        waiting, proposals = self._waiting, batch.proposals
+        while waiting and len(proposals) < max_count and (size := batch.size + waiting[0].size) <= max_bytes:
+            proposals.append(waiting.popleft())
+            batch.size = size
 
     def _finish(self, batch: Batch[P], retries: list[P]) -> None:
         """Release ``batch``, and queue ``retries``, its proposals that were certainly not applied, again."""

@@ -52,31 +52,33 @@ class ForwardedCommands:
         else:
             request.respond(_NOTHING)
 
-    def take(self, max_count: int, max_bytes: int) -> list[Log]:
+    def take(self, max_count: int, max_bytes: int, offset: int = 0) -> list[Log]:
         """Return the next log entries, which the caller must append, and tell the senders their indexes.
 
-        The first entry may exceed ``max_bytes``.
+        The entries follow ``offset`` others in their batch. The batch's first entry may exceed ``max_bytes``.
         """
         node, term, now = self._node, self._term, self._node.runtime.wall_time_ns()
         encode, limit = EntryEncoder(term, now).encode, node.config.max_command_bytes
         logs: list[Log] = []
-        index = node.state.log.last.index + 1
+        start = node.state.log.last.index + 1
+        index = start + offset
         for request in list(self._waiting.values()):
             first = index
             for data, extensions in request.commands[: max_count - len(logs)]:
                 size = len(data) + len(extensions)
                 encoded = encode(index, COMMAND, data, extensions)
                 max_bytes -= len(encoded)
-                if size > limit or (logs and max_bytes < 0):
+                if size > limit or (index > start and max_bytes < 0):
                     break
                 logs.append(Log(index, term, COMMAND, data, extensions, now, encoded))
                 index += 1
-            if logs and index == first:
+            if index > start and index == first:
                 break  # The request is the first of the next batch.
             del self._waiting[request.sender]
             self._latest[request.sender] = request.number, range(first, index)
             request.respond(range(first, index))
-        self.last_index = index - 1
+        if logs:
+            self.last_index = index - 1
         return logs
 
     def reject_all(self) -> None:

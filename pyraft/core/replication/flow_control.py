@@ -142,11 +142,12 @@ class SendWindow:
         If a request is in flight, this allows only a single command after a single command. That is the
         pattern of a sequential writer, which gets its result once a quorum has responded, before the slowest
         peer has. Waiting would gain nothing, because no other command will arrive to share the message.
-        Either request may also carry only the commit index.
+        A request that carries only the commit index causes no write, so any batch may follow it.
         """
         if not self.in_flight:
             return True
-        return len(self.in_flight) == 1 and entries <= 1 and len(self.in_flight[0].request.entries) <= 1
+        earlier = len(self.in_flight[0].request.entries)
+        return len(self.in_flight) == 1 and (not earlier or max(earlier, entries) == 1)
 
     def delay_until(self, entries: int, size: int, now: float) -> float | None:
         """Return the time until which to delay a small request, or None to send it now."""

@@ -77,9 +77,9 @@ class ProposalQueue:
         if not self.try_put(proposal):
             self._put_blocking(proposal, timeout)
 
-    def take(self, max_count: int, max_bytes: int) -> list[Proposal]:
-        """Dequeue the oldest proposals, up to ``max_count`` and ``max_bytes`` but at least one if any are
-        queued.
+    def take(self, max_count: int, max_bytes: int, min_count: int = 1) -> list[Proposal]:
+        """Dequeue the oldest proposals, up to ``max_count`` and ``max_bytes`` but at least ``min_count`` if
+        that many are queued.
 
         Wakes the callers that are waiting for capacity. Main thread only.
         """
@@ -88,7 +88,7 @@ class ProposalQueue:
             if len(items) <= max_count and self._bytes <= max_bytes:
                 self._items, self._bytes = [], 0
             else:
-                items = self._take_prefix(max_count, max_bytes)
+                items = self._take_prefix(max_count, max_bytes, min_count)
             first = self._taken
             self._taken += len(items)
             self._reported_full = False
@@ -181,11 +181,11 @@ class ProposalQueue:
         self._reported_full = True
         self.channel.insist()
 
-    def _take_prefix(self, max_count: int, max_bytes: int) -> list[Proposal]:
-        candidates = self._items[: max(max_count, 1)]
+    def _take_prefix(self, max_count: int, max_bytes: int, min_count: int) -> list[Proposal]:
+        candidates = self._items[: max(max_count, min_count)]
         sizes = [len(data) + len(extensions) + _OVERHEAD_BYTES for _, data, extensions, _ in candidates]
         totals = [0, *accumulate(sizes)]
-        count = max(bisect_right(totals, max_bytes) - 1, 1)
+        count = max(bisect_right(totals, max_bytes) - 1, min_count)
         taken, self._items = self._items[:count], self._items[count:]
         self._bytes -= totals[count]
         return taken

@@ -15,47 +15,32 @@ BATCH_DELAY = Suite(
         (
             "batch-delay-has-no-timer",
             "core/leader/leader.py",
-            "        return min([self._check_quorum.check_at, self._batch_delay.ends_at, soonest, "
-            "*self._peers.wake_at()])\n",
-            "        return min([self._check_quorum.check_at, soonest, *self._peers.wake_at()])\n",
-        ),
-        (
-            "batch-delay-timer-not-armed",
-            "core/leader/leader.py",
-            "                    wake_at = min(wake_at, self._batch_delay.ends_at)\n",
-            "",
+            "min(wake_at, self._batch_delay.ends_at)",
+            "wake_at",
         ),
         (
             "batch-delay-restarts",
-            "core/leader/append.py",
-            "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n",
-            "        self.batch_delay.stop()\n        if self.batch_delay.start(is_rejecting):\n",
+            "core/leader/batch_delay.py",
+            "if awaited is _Awaited.CALLERS or not",
+            "if not",
         ),
         (
             "batch-delay-despite-backlog",
-            "core/leader/append.py",
-            "        if had_backlog or is_rejecting:",
-            "        if is_rejecting:",
+            "core/leader/batch_delay.py",
+            "if self.has_backlog or not",
+            "if not",
         ),
         (
             "batch-delay-while-rejecting",
             "core/leader/append.py",
-            "        if had_backlog or is_rejecting:\n",
-            "        if had_backlog:\n",
-        ),
-        (
-            "batch-delay-with-empty-queue",
-            "core/leader/append.py",
-            "        if not len(node.proposals) or node.proposals.has_at_least(",
-            "        if node.proposals.has_at_least(",
+            "if is_transferring or is_restoring:",
+            "if False:",
         ),
         (
             "batch-delay-with-full-batch",
-            "core/leader/append.py",
-            " or node.proposals.has_at_least(\n"
-            "            config.max_append_entries, config.max_append_bytes\n"
-            "        ):\n",
-            ":\n",
+            "core/leader/batch_delay.py",
+            "if node.proposals.has_at_least(config.max_append_entries, config.max_append_bytes):",
+            "if False:",
         ),
         (
             "full-batch-ignores-bytes",
@@ -66,13 +51,8 @@ BATCH_DELAY = Suite(
         (
             "batch-delay-clears-notify-flag",
             "core/leader/append.py",
-            "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n"
-            "            return\n",
-            (
-                "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n"
-                "            node.proposals.channel.clear()\n"
-                "            return None\n"
-            ),
+            "        elif self.batch_delay.should_wait():\n",
+            "        elif self.batch_delay.should_wait():\n            node.proposals.channel.clear()\n",
         ),
         (
             "append-after-quorum-loss",
@@ -88,28 +68,27 @@ BATCH_DELAY = Suite(
         ),
         (
             "slow-callers-not-hurried",
-            "core/leader/append.py",
+            "core/leader/batch_delay.py",
             "            node.runtime.hurry_callers()\n",
             "            pass\n",
         ),
         (
             "callers-always-hurried",
-            "core/leader/append.py",
+            "core/leader/batch_delay.py",
             "        if elapsed > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):\n",
             "        if elapsed > 0:\n",
         ),
         (
             "slow-threshold-ignores-caller-count",
-            "core/leader/append.py",
+            "core/leader/batch_delay.py",
             " + _SLOW_CALLERS[1] * len(node.proposals):\n",
             ":\n",
         ),
         (
             "batch-delay-postpones-other-timers",
             "core/leader/leader.py",
-            "                    wake_at = min(wake_at, self._batch_delay.ends_at)\n",
-            "                    wake_at = self._batch_delay.ends_at if self._batch_delay.ends_at < "
-            "1e300 else wake_at\n",
+            "min(wake_at, self._batch_delay.ends_at)",
+            "self._batch_delay.ends_at if self._batch_delay.ends_at < 1e300 else wake_at",
         ),
         (
             "full-queue-wakeup-suppressed",
@@ -244,4 +223,85 @@ BATCH_DELAY = Suite(
     ),
 )
 
-SUITES = (BATCH_DELAY,)
+GROUP_COMMIT = Suite(
+    "commands share writes without starving each other, and a follower commits only verified entries",
+    (
+        "tests/sim/safety/test_early_commits.py",
+        "tests/sim/scenarios/test_group_commit.py",
+        "tests/sim/safety/test_forwarding.py",
+    ),
+    (
+        (
+            "group-commit-not-awaited",
+            "core/leader/batch_delay.py",
+            "if not self._inflight.in_flight:",
+            "if True:",
+        ),
+        ("group-commit-not-noticed", "core/leader/leader.py", "self._batch_delay.on_acknowledged()", "pass"),
+        ("group-wait-unbounded", "core/leader/batch_delay.py", "2 * write_s", "1e6"),
+        (
+            "group-waits-for-distant-quorum",
+            "core/leader/batch_delay.py",
+            "2 * len(distant) < len(voters)",
+            "True",
+        ),
+        (
+            "group-trusts-one-write",
+            "core/leader/batch_delay.py",
+            "min(self._write_seconds)",
+            "max(self._write_seconds)",
+        ),
+        (
+            "group-ignores-forwarded-count",
+            "core/leader/batch_delay.py",
+            "count -= len(request.commands)",
+            "pass",
+        ),
+        ("group-ignores-forwarded-bytes", "core/leader/batch_delay.py", "len(data) + len(extensions)", "0"),
+        (
+            "group-shuts-out-reads",
+            "core/leader/batch_delay.py",
+            "self._write_seconds[-1] <= _SLOW_WRITE",
+            "True",
+        ),
+        ("group-is-overtaken", "core/leader/leader.py", "isinstance(event, _AFTER_COMMANDS)", "False"),
+        ("group-starves-local", "core/leader/append.py", "first == self._take_forwarded", "False"),
+        ("group-starves-forwarded", "core/leader/append.py", "first == self._take_forwarded", "True"),
+        ("group-exceeds-limits", "core/leader/append.py", "0 if offset else 1", "1"),
+        ("group-own-request-is-closed", "core/forwarding/commands.py", "self._offer_more(request)", "pass"),
+        (
+            "group-own-request-stays-open",
+            "core/forwarding/commands.py",
+            "request.sent_at + _MAX_GATHER_SECONDS",
+            "inf",
+        ),
+        (
+            "group-own-request-is-abandoned",
+            "core/forwarding/commands.py",
+            "            and request.offered is None\n",
+            "",
+        ),
+        ("group-follower-sends-early", "core/forwarding/commands.py", "self._gather_after(request)", "pass"),
+        (
+            "group-follower-assumes-equal-disks",
+            "core/forwarding/commands.py",
+            "min(waited, write_s)",
+            "write_s",
+        ),
+        ("group-commit-follows-write", "core/rpc_handlers.py", "if _awaits_commit(node):", "if False:"),
+        (
+            "group-commits-unverified",
+            "core/rpc_handlers.py",
+            "min(commit, missing[0].index - 1)",
+            "min(commit, end.index)",
+        ),
+        (
+            "group-commits-uncommitted",
+            "core/rpc_handlers.py",
+            "min(commit, missing[0].index - 1)",
+            "missing[0].index - 1",
+        ),
+    ),
+)
+
+SUITES = (BATCH_DELAY, GROUP_COMMIT)

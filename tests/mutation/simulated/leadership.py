@@ -152,9 +152,9 @@ MUTANTS = [
     Mutant(
         "commands-postpone-check-quorum",
         "core/leader/leader.py",
-        "                    wake_at = min(wake_at, self._batch_delay.ends_at)\n",
-        "                    latest = node.runtime.now() + node.config.leader_lease_timeout\n"
-        "                    wake_at = min(latest, self._batch_delay.ends_at)\n",
+        "                case ProposalsWaiting():\n",
+        "                case ProposalsWaiting():\n"
+        "                    wake_at = node.runtime.now() + node.config.leader_lease_timeout\n",
         "a leader that receives no responses keeps leadership for as long as commands arrive",
     ),
     Mutant(

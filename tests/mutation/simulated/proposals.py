@@ -167,7 +167,7 @@ MUTANTS = [
     Mutant(
         "oversized-command-blocks-queue",
         "core/state/proposals.py",
-        "max(bisect_right(totals, max_bytes) - 1, 1)",
+        "max(bisect_right(totals, max_bytes) - 1, min_count)",
         "bisect_right(totals, max_bytes) - 1",
         "a command above max_append_bytes is never dequeued, and blocks all later commands",
     ),

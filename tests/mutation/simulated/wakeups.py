@@ -54,17 +54,11 @@ MUTANTS = [
     ),
     Mutant(
         "batch-delay-wakeup-suppressed",
-        "core/leader/append.py",
+        "core/leader/batch_delay.py",
         "        if not node.runtime.after_callers(node.proposals.channel.insist):\n",
         "        if not node.runtime.after_callers(node.proposals.channel.poke):\n",
         "the pending flag stays set during a batch delay, so an ordinary notification is dropped",
-        also=(
-            Edit(
-                "core/leader/append.py",
-                "        self.ends_at = node.runtime.now() + MAX_BATCH_DELAY\n",
-                "        self.ends_at = 1e9\n",
-            ),
-        ),
+        also=(Edit("core/leader/batch_delay.py", "node.runtime.now() + MAX_BATCH_DELAY", "1e9"),),
     ),
     Mutant(
         "queued-proposals-not-renotified",

@@ -340,3 +340,54 @@ def test_member_with_a_full_backlog_holds_a_command_back():
         script.run(1)
         assert 0 < len(n1.fsm.commands) < 100
         assert script.finish() == [b"a"] * 100
+
+
+@pytest.mark.parametrize("limit", [1, 2, 9])
+@pytest.mark.parametrize("is_deposed", [False, True])
+def test_commands_that_join_the_leaders_own_request_are_applied_once_and_in_order(limit, is_deposed):
+    with WriteScript(max_uncommitted_entries=limit) as (script, n1, n2, _):
+        script.scheduler.hold("busy", lambda task: task.name == "pyraft-n1-main")
+        futures = [script.write(n1, command, forward=True) for command in (b"a", b"b", b"c", b"d")]
+        if is_deposed:
+            script.elect(n2)
+        script.scheduler.unhold("busy")
+        assert [future.result(5) for future in futures] == [1, 2, 3, 4]
+        assert script.finish() == [b"a", b"b", b"c", b"d"]
+
+
+def test_command_that_joins_the_leaders_own_request_after_it_was_taken_is_sent_again():
+    with WriteScript() as (script, n1, _, _):
+        forwarder = n1.raft._node.forwarder
+        script.scheduler.hold("busy", lambda task: task.name == "pyraft-n1-main")
+        first = script.write(n1, b"a", forward=True)
+
+        def offer_late(request, offer=forwarder._offer_more):
+            script.scheduler.unhold("busy")
+            script.scheduler.sleep(0.05)
+            assert first.done()
+            offer(request)
+
+        forwarder._offer_more = offer_late
+        assert script.write(n1, b"b", forward=True).result(1) == 2
+        assert script.finish() == [b"a", b"b"]
+
+
+def test_leader_awaits_its_own_response_although_its_term_has_ended():
+    with WriteScript(timeout=1, max_uncommitted_entries=1) as (script, n1, n2, _):
+        script.scheduler.hold("busy", lambda task: task.name == "pyraft-n1-fsm")
+        script.write(n1, b"a")
+        waiting = script.write(n1, b"b", forward=True)
+        script.run(1)
+
+        def adopt_slowly(hard_state, save=n1.raft._state.save_hard_state):
+            save(hard_state)
+            script.scheduler.sleep(0.05)
+
+        n1.raft._state.save_hard_state = adopt_slowly
+        rule = script.intercept("lose request", lambda request: True, dst=n1)
+        script.elect(n2)
+        script.run(0.4)
+        script.release(rule)
+        script.scheduler.unhold("busy")
+        assert waiting.result(5) == 2
+        assert script.finish() == [b"a", b"b"]

@@ -1,0 +1,152 @@
+"""Group commit: the rule that decides when the leader writes its next batch.
+
+Main thread only. That thread handles no event during a write, so a batch first waits for whatever is about to
+arrive and would otherwise be stuck behind it. It waits for the following, in this order:
+
+1. Reads, for a fixed time, if the previous write was very slow.
+2. The commit of the previous batch, for at most the time of two writes. If the batch is large or the quorum is
+   distant, it waits only for the acknowledgments that are already in the inbox.
+3. Callers that are being woken and are likely to propose again, unless commands have been waiting since the
+   previous write or the batch is full.
+
+Every wait is bounded, and safety depends on none of them. During a wait, the proposal queue's notification flag
+stays set, so new commands do not wake the main thread.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from enum import Enum, auto
+from math import inf
+
+from ..context import NodeContext
+from ..state.leadership import Leadership
+from .inflight import InflightList
+
+MAX_BATCH_DELAY = 0.05
+"""The seconds for which a batch waits for reads, and at most for callers."""
+_SLOW_WRITE = 10 * MAX_BATCH_DELAY
+# A wait for callers is expected to last at most this base time plus this time per proposal, in seconds. A longer
+# wait means that another thread is keeping the GIL from the callers.
+_SLOW_CALLERS = 0.003, 0.001
+
+
+class _Awaited(Enum):
+    READS = auto()
+    COMMIT = auto()
+    CALLERS = auto()
+
+
+class BatchDelay:
+    """The wait before the next batch, during one term of leadership.
+
+    Attributes:
+        ends_at: When to call ``should_wait`` again if no notification arrives, or infinity.
+        has_backlog: Whether commands were waiting when the previous write ended.
+    """
+
+    def __init__(self, node: NodeContext, leadership: Leadership, inflight: InflightList) -> None:
+        self._node = node
+        self._leadership = leadership
+        self._inflight = inflight
+        self._awaited: _Awaited | None = None
+        self._written_at = 0.0
+        self._write_seconds = deque([0.0], maxlen=2)  # of the latest writes
+        self.ends_at = inf
+        self.has_backlog = False
+
+    @property
+    def awaits_commit(self) -> bool:
+        return self._awaited is _Awaited.COMMIT
+
+    def should_wait(self) -> bool:
+        """Apply the rule. If this returns True, a notification or ``ends_at`` prompts the next call."""
+        node, awaited = self._node, self._awaited
+        self.stop()
+        if awaited is _Awaited.CALLERS or not (len(node.proposals) or node.forwarded_requests):
+            return False
+        return (
+            self._wait_for_reads()
+            or (awaited is not _Awaited.COMMIT and self._wait_for_commit())
+            or self._wait_for_callers()
+        )
+
+    def stop(self) -> None:
+        """End the current wait. If callers took unusually long, ask the runtime to wake more at a time."""
+        if self._awaited is _Awaited.CALLERS:
+            node = self._node
+            elapsed = MAX_BATCH_DELAY - (self.ends_at - node.runtime.now())
+            if elapsed > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):
+                node.runtime.hurry_callers()
+        self._awaited, self.ends_at = None, inf
+
+    def on_written(self, seconds: float) -> None:
+        """Record that a write of the log has just ended."""
+        self._written_at = self._node.runtime.now()
+        self._write_seconds.append(seconds)
+
+    def on_acknowledged(self) -> None:
+        """End a wait for the commit if nothing is in flight anymore."""
+        if self.ends_at < inf and self.awaits_commit and not self._inflight.in_flight:
+            self._resume_after_inbox()
+
+    # Each of the three steps starts its wait if that applies, and returns whether it did.
+
+    def _wait_for_reads(self) -> bool:
+        """Leave time for a whole read round. Otherwise each of its steps would wait for one more slow write."""
+        ends_at = self._written_at + MAX_BATCH_DELAY
+        if self._write_seconds[-1] <= _SLOW_WRITE or self._node.runtime.now() >= ends_at:
+            return False
+        self._awaited, self.ends_at = _Awaited.READS, ends_at
+        return True
+
+    def _wait_for_commit(self) -> bool:
+        """Wait for the acknowledgments, which costs this batch a round trip and saves the previous one a write."""
+        if not self._inflight.in_flight:
+            return False
+        write_s = min(self._write_seconds)  # A single slow write does not predict the next one.
+        self._awaited, self.ends_at = _Awaited.COMMIT, self._written_at + 2 * write_s
+        if (
+            self._node.runtime.now() >= self.ends_at
+            or not self._is_quorum_within(write_s)
+            or self._is_large()
+        ):
+            self._resume_after_inbox()
+        return True
+
+    def _wait_for_callers(self) -> bool:
+        """Wait until the last caller has been woken, or the queue is full.
+
+        One batch for all of them costs little more than a batch for the first, and the main thread does not
+        compete with them while they are woken one by one.
+        """
+        node, config = self._node, self._node.config
+        if self.has_backlog or not len(node.proposals):
+            return False
+        if node.proposals.has_at_least(config.max_append_entries, config.max_append_bytes):
+            return False
+        if not node.runtime.after_callers(node.proposals.channel.insist):
+            return False
+        self._awaited, self.ends_at = _Awaited.CALLERS, node.runtime.now() + MAX_BATCH_DELAY
+        return True
+
+    def _resume_after_inbox(self) -> None:
+        """Let the events that have already arrived go first, such as acknowledgments and forwarded commands."""
+        self.ends_at = inf
+        self._node.proposals.channel.insist()
+
+    def _is_quorum_within(self, seconds: float) -> bool:
+        """Return whether the round trip to a quorum is shorter than ``seconds``."""
+        voters, peers = self._node.state.configuration.voters, self._leadership.peers
+        distant = [voter for voter in voters if voter.id in peers and peers[voter.id].round_trip_s >= seconds]
+        return 2 * len(distant) < len(voters)
+
+    def _is_large(self) -> bool:
+        """Return whether half of a batch, or of the queue, is waiting. An idle disk would then cost throughput."""
+        node, config = self._node, self._node.config
+        count = min(config.max_append_entries, config.max_proposals) // 2
+        size = min(config.max_append_bytes, config.max_proposal_bytes) // 2
+        for request in node.forwarded_requests.values():
+            count -= len(request.commands)
+            size -= sum([len(data) + len(extensions) for data, extensions in request.commands])
+        return node.proposals.has_at_least(count, size)

@@ -1,0 +1,173 @@
+"""The latency of commands that arrive at random, counted in syncs of a slow disk. All times are virtual.
+
+A command ideally waits for half of the current write and then for its own, which makes 1.5 syncs.
+"""
+
+from __future__ import annotations
+
+from itertools import permutations
+from random import Random
+from statistics import median
+
+import pytest
+
+from pyraft.errors import NotAppliedError
+from tests.support.write_scripts import WriteScript
+
+SYNC = 0.04
+CALLS = {
+    "local": lambda n1, n2: n1.raft.apply(b"x"),
+    "own": lambda n1, n2: n1.raft.apply(b"x", forward=True),
+    "forwarded": lambda n1, n2: n2.raft.apply(b"x", forward=True),
+    "verify": lambda n1, n2: n1.raft.verify_leader(),
+}
+
+
+def slow_cluster(disks=(1, 1, 1), round_trip=0, sync=SYNC, **settings):
+    """Return a cluster whose disks and links have the given delays, in syncs."""
+    script = WriteScript(len(disks), **settings)
+    servers = list(script.servers.values())
+    for server, syncs in zip(servers, disks, strict=True):
+        script.slow_disk(server, syncs * sync)
+    for source, target in permutations(servers, 2):
+        script.network.slow(source.address, target.address, round_trip * sync / 2)
+    script.run(5)  # Heartbeats measure the links.
+    for _ in range(2):  # The leader measures its disk.
+        servers[0].raft.barrier().result(10)
+    return script
+
+
+def latencies(script, kinds, sync=SYNC, syncs=40):
+    """Make three calls of each kind per sync on average, and return their latencies by kind."""
+    rng, times, futures = Random(1), {kind: [] for kind in kinds}, []
+    for _ in range(3 * syncs * len(kinds)):
+        script.run(rng.expovariate(3 * len(kinds) / sync))
+        kind = rng.choice(kinds)
+        futures.append(CALLS[kind](script.servers["n1"], script.servers["n2"]))
+        futures[-1].add_done_callback(
+            lambda _, own=times[kind], at=script.now: own.append((script.now - at) / sync)
+        )
+    for future in futures:
+        future.result(60)
+    return times
+
+
+@pytest.mark.parametrize(
+    ("limits", "conditions"),
+    [
+        pytest.param({"local": 1.8}, {}, id="at the leader"),
+        pytest.param({"own": 1.8}, {}, id="forwarded by the leader"),
+        pytest.param({"forwarded": 2.5}, {}, id="forwarded by a follower"),
+        pytest.param({"local": 1.9, "own": 1.9, "forwarded": 2.6}, {}, id="all together"),
+        pytest.param({"local": 1.8}, {"disks": (1,) * 5}, id="five servers"),
+        pytest.param({"local": 1.8}, {"disks": (0.5, 1, 1)}, id="fast leader"),
+        pytest.param({"local": 1.8}, {"disks": (1, 1, 5)}, id="one slower follower"),
+        pytest.param({"forwarded": 1.9}, {"disks": (0, 1, 0)}, id="only the sender is slow"),
+        pytest.param({"local": 6.9}, {"round_trip": 3.3}, id="long round trips"),
+    ],
+)
+def test_median_latency_in_syncs(limits, conditions):
+    with slow_cluster(**conditions) as (script, *_):
+        for kind, times in latencies(script, list(limits)).items():
+            assert median(times) <= limits[kind], kind
+
+
+def test_member_that_is_down_adds_no_latency():
+    with slow_cluster() as (script, _, _, n3):
+        script.crash(n3)
+        assert median(latencies(script, ["local"])["local"]) <= 1.8
+
+
+@pytest.mark.parametrize("kind", ["local", "own", "forwarded"])
+def test_sequential_caller_waits_for_one_sync(kind):
+    with slow_cluster() as (script, n1, n2, _):
+        latencies(script, [kind], syncs=5)
+        started_at = script.now
+        for _ in range(10):
+            CALLS[kind](n1, n2).result(1)
+        assert script.now - started_at < 13 * SYNC
+
+
+@pytest.mark.parametrize("forward", [False, True])
+@pytest.mark.parametrize("limit", [{"max_append_entries": 4}, {"max_append_bytes": 45_000}])
+def test_full_batches_keep_the_disk_busy(forward, limit):
+    with slow_cluster(round_trip=0.7, **limit) as (script, n1, _, _):
+        started_at = script.now
+        futures = [n1.raft.apply(bytes(10_000), forward=forward) for _ in range(40)]
+        futures[-1].result(10)
+        assert script.now - started_at < 14 * SYNC
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "earlier"), [(3, 1), (0.5, 0)], ids=["distant quorum", "one slow write"]
+)
+def test_batch_does_not_wait_for_a_round_trip_that_exceeds_the_usual_write(round_trip, earlier):
+    with slow_cluster((earlier,) * 3, round_trip) as (script, n1, *followers):
+        for server in n1, *followers:
+            script.slow_disk(server, SYNC)
+        last = n1.raft.last_index
+        for wait in (0.5, 0.7):
+            n1.raft.apply(b"x")
+            script.run(wait * SYNC)
+        assert n1.raft._state.log.last.index == last + 2
+
+
+def test_wait_for_the_commit_ends_without_acknowledgments():
+    with slow_cluster() as (script, n1, _, _):
+        last = n1.raft.last_index
+        script.isolate(n1)
+        for wait in (0.5, 4):
+            n1.raft.apply(b"x")
+            script.run(wait * SYNC)
+        assert n1.raft.last_index == last + 2
+
+
+def test_reads_get_their_turn_between_full_batches_on_a_very_slow_disk():
+    with slow_cluster(sync=1, max_append_entries=2) as (script, *_):
+        assert max(latencies(script, ["local", "verify"], sync=1, syncs=8)["verify"]) < 1.1
+
+
+@pytest.mark.parametrize("size", [1, 700, 3000], ids=["small", "most of a batch", "larger than a batch"])
+@pytest.mark.parametrize(("flood", "lone"), list(permutations(["local", "own", "forwarded"], 2)))
+def test_neither_kind_starves_the_other_and_batches_keep_their_limits(flood, lone, size):
+    with slow_cluster(max_append_entries=2, max_append_bytes=1000) as (script, n1, n2, _):
+        log, batches = n1.raft._state.log, []
+        log.stage = lambda logs, stage=log.stage: batches.append(logs) or stage(logs)
+
+        def submit(kind):
+            return (n2 if kind == "forwarded" else n1).raft.apply(bytes(size), forward=kind != "local")
+
+        flooding = [submit(flood) for _ in range(24)]
+        script.run(1.5 * SYNC)
+        submit(lone).result(6 * SYNC)
+
+        assert not flooding[-1].done()
+        for batch in batches:
+            assert len(batch) == 1 or (len(batch) == 2 and sum(len(entry.encoded) for entry in batch) <= 1000)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param(lambda raft: raft.leadership_transfer(), id="transfer"),
+        pytest.param(lambda raft: raft.remove_server("n1"), id="removal"),
+    ],
+)
+def test_later_request_does_not_overtake_a_batch_that_waits_for_the_commit(call):
+    with slow_cluster(round_trip=0.5) as (script, n1, _, _):
+        for _ in range(2):
+            command = n1.raft.apply(b"x")
+            script.run(SYNC / 3)
+        call(n1.raft).result(10)
+        assert command.result(0) == 2
+
+
+def test_commands_behind_a_stuck_write_still_fail_as_not_applied():
+    with slow_cluster() as (script, n1, _, _):
+        script.slow_disk(n1, 5, lasting=1)
+        for command in (b"written", b"offered"):
+            script.write(n1, command, forward=True)
+        script.run(0.5)
+        assert isinstance(script.write(n1, b"late", forward=True, timeout=1).exception(2), NotAppliedError)
+        script.run(5)
+        assert script.finish() == [b"written", b"offered"]
