@@ -10,17 +10,11 @@ from ..log import Log
 from . import commands
 from .calls import MIGRATE, Call, decode_call, is_query, is_typed, pack_typed, typed_version
 from .codec import as_query_answer, command_error, pack_refusal
-from .domain import machine
+from .domain.class_versions import try_migration as try_class_migration
+from .domain.execution import check_call, run_query, without_migration
 from .domain.fit import Difference
-from .domain.machine import (
-    all_versions,
-    check_call,
-    class_version,
-    is_machine,
-    run_query,
-    unusable_terms,
-    without_migration,
-)
+from .domain.machine import all_versions, class_version, is_machine, local_entry
+from .domain.manifest_checks import unusable_terms
 from .limits import check_limits
 from .replicated import Replicated
 from .sessions import Sessions
@@ -164,7 +158,7 @@ def try_migration(fsm: FSM, version: int, log: Log | None = None) -> list[Differ
     """
     if version <= class_versions(fsm)[0]:
         return []
-    return machine.try_migration(_unwrap(fsm), version, log or machine.local_entry())
+    return try_class_migration(_unwrap(fsm), version, log or local_entry())
 
 
 def _is_call(inner: FSM, data: bytes) -> bool:

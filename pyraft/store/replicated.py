@@ -11,23 +11,13 @@ from types import EllipsisType, FunctionType
 from typing import Any, BinaryIO, ClassVar, Self
 
 from ..configuration import Configuration
-from ..errors import (
-    CommandFailedError,
-    ConfigError,
-    CorruptStoreError,
-)
+from ..errors import CommandFailedError, ConfigError, CorruptStoreError
 from ..fsm import FSM, Capabilities, ConfigurationStore, Digest
+from ..fsm import UpdateNeededError as UpdateNeededError
 from ..log import Log
 from ..runtime.introspection import annotated_names, assigned_attributes
-from .calls import (
-    MARK,
-    MIGRATION_PENDING,
-    typed_version,
-)
-from .codec import (
-    DIRECT_CALL,
-    UNSUPPORTED_ASSIGNMENT,
-)
+from .calls import MARK, MIGRATION_PENDING, typed_version
+from .codec import DIRECT_CALL, UNSUPPORTED_ASSIGNMENT
 from .domain.attributes import (
     describe_attributes,
     discarded_attributes,
@@ -37,24 +27,13 @@ from .domain.attributes import (
     replaced_attributes,
     unused_leftovers,
 )
+from .domain.class_versions import create_previous, migration_failure, object_for
+from .domain.class_versions import encode_migration as encode_migration
 from .domain.context import current_context
+from .domain.declaration import declare
+from .domain.execution import TYPE_ADVICE, apply_call
 from .domain.fit import Difference, Severity
-from .domain.machine import (
-    TYPE_ADVICE,
-    Bookkeeping,
-    apply_call,
-    class_version,
-    create_previous,
-    declare,
-    holder_of,
-    local_entry,
-    manifest_of,
-    migration_failure,
-    object_for,
-    set_holder,
-)
-from .domain.machine import UpdateNeededError as UpdateNeededError
-from .domain.machine import encode_migration as encode_migration
+from .domain.machine import Bookkeeping, class_version, holder_of, local_entry, manifest_of, set_holder
 from .domain.manifest import Manifest
 from .domain.schema import Schema, Types
 from .domain.snapshot import add_header, split_header

@@ -27,15 +27,9 @@ from ..fsm import (
 from ..log import Log
 from .calls import is_typed
 from .codec import command_error, is_applying, pack_answer, pack_refusal
-from .domain.machine import (
-    adopt_manifests,
-    check_data_is_visible,
-    class_version,
-    find_hook,
-    is_machine,
-    replace_clock,
-)
+from .domain.machine import class_version, find_hook, is_machine, replace_clock
 from .domain.manifest import checksum
+from .domain.manifest_checks import adopt_manifests, check_data_is_visible
 from .domain.validated_defaults import decode_at
 from .extensions import (
     _NO_SESSION,

@@ -22,20 +22,11 @@ from ...fsm import Capabilities
 from ...log import Log
 from ..calls import is_typed, typed_version
 from ..codec import DIRECT_CALL
+from ..domain.class_versions import create_previous, migration_failure, object_for
 from ..domain.context import command_context
+from ..domain.execution import apply_call
 from ..domain.fit import Difference
-from ..domain.machine import (
-    Bookkeeping,
-    all_versions,
-    apply_call,
-    class_version,
-    create_previous,
-    holder_of,
-    local_entry,
-    migration_failure,
-    object_for,
-    set_holder,
-)
+from ..domain.machine import Bookkeeping, all_versions, class_version, holder_of, local_entry, set_holder
 from ..domain.manifest import Manifest
 from ..formats.outcomes import comparable_call
 from .schema_edits import SchemaEdits

@@ -26,13 +26,15 @@ from ...fsm import (
     OnDiskFSM,
     SnapshotStream,
     StreamableSnapshot,
+    UpdateNeededError,
     command_names,
 )
 from ...log import Log
 from ...runtime.fs import make_directory, sync_directory, write_durably
 from ..calls import QUERY_ABANDONED, is_typed
 from ..codec import command_error
-from ..domain.machine import UpdateNeededError, all_versions, declare, holder_of
+from ..domain.declaration import declare
+from ..domain.machine import all_versions, holder_of
 from ..domain.schema import Schema, Types
 from ..versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS, SQLITE_CALLS
 from .bookkeeping import SqliteBookkeeping, with_calls

@@ -422,7 +422,9 @@ def with_report(name, *fields):
 def test_type_of_a_query_may_change(name, is_from_0_5, monkeypatch):
     if is_from_0_5:
         monkeypatch.setattr("pyraft.store.domain.schema.Schema.query_types", set())
-        monkeypatch.setattr("pyraft.store.domain.machine.class_facts", lambda schema, _: schema.sources)
+        monkeypatch.setattr(
+            "pyraft.store.domain.manifest_checks.class_facts", lambda schema, _: schema.sources
+        )
     with deployed(with_report("Report", "count")[0]) as sim:
         monkeypatch.undo()
         sim.cluster.run(6)

@@ -51,7 +51,7 @@ MUTANTS = (
     ),
     Mutant(
         name="release-migration-is-not-tried",
-        file="store/domain/machine.py",
+        file="store/domain/class_versions.py",
         before="return list(bookkeeping.in_context(log, partial(_migrate, owner, version, True)))",
         after="return []",
         source="a migrate that raises stops every member once it is in the log",
@@ -59,9 +59,9 @@ MUTANTS = (
     ),
     Mutant(
         name="release-call-is-checked-only-at-admission",
-        file="store/domain/machine.py",
-        before="if _is_remote(log) or refusal.kind != TOO_EARLY:",
-        after="if not _is_remote(log) and refusal.kind != TOO_EARLY:",
+        file="store/domain/manifest_checks.py",
+        before="if is_remote(log) or refusal.kind != TOO_EARLY:",
+        after="if not is_remote(log) and refusal.kind != TOO_EARLY:",
         source="a leader that is still migrating or replaying appends a retired call behind the migration",
         workload="releases",
     ),
@@ -75,8 +75,8 @@ MUTANTS = (
     ),
     Mutant(
         name="release-default-argument-stops-old-members",
-        file="store/domain/machine.py",
-        before="call = _without_defaults(call, spec, manifest)",
+        file="store/domain/execution.py",
+        before="call = without_defaults(call, spec, manifest)",
         after="pass",
         source="a new caller sends the default of a parameter that old members lack",
         workload="releases",

@@ -9,8 +9,8 @@ from msgpack import ExtType, Timestamp
 from pyraft import CommandFailedError, Log, Replicated, command
 from pyraft.store.calls import Call, decode_call, encode_call
 from pyraft.store.codec import pack, unpack
-from pyraft.store.domain.machine import adopt_manifests, unusable_terms
 from pyraft.store.domain.manifest import Manifest, missing_terms, pack_manifests, used_terms
+from pyraft.store.domain.manifest_checks import adopt_manifests, unusable_terms
 from tests.support import manifest_walk
 
 ATOMS = [None, 0, 0.0, -0.0, False, 1, 1.0, True, -5, 2**64 - 1, "", "a", "UTC", b"a"]

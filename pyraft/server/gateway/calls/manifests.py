@@ -24,7 +24,7 @@ from ....store.calls import MIGRATE, Call
 from ....store.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
 from ....store.dispatch import call_in, class_versions
 from ....store.domain.fit import ATTRIBUTE
-from ....store.domain.machine import describe_code, is_machine, manifest_of, unusable_terms
+from ....store.domain.machine import is_machine, manifest_of
 from ....store.domain.manifest import (
     Manifest,
     Term,
@@ -34,6 +34,7 @@ from ....store.domain.manifest import (
     unpack_manifests,
     used_terms,
 )
+from ....store.domain.manifest_checks import describe_code, unusable_terms
 from ....store.internals import SessionsInternals, set_manifests
 from ....store.versions import MANIFESTS
 from ..futures import chain

@@ -1,0 +1,139 @@
+"""Migrate the state from one class version to the next, and reject callers whose version is too old."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import Any
+
+from ...errors import CommandFailedError, ConfigError
+from ...fsm import UpdateNeededError
+from ...log import Log
+from ..calls import MIGRATE, Call, pack_migration
+from ..codec import TOO_LATE
+from .fit import Difference
+from .machine import Machine, class_version, holder_of
+from .schema import Schema
+
+_log = logging.getLogger("pyraft.store.domain.machine")  # ``pyraft check`` filters by this name.
+
+
+def encode_migration(cls: type[Machine]) -> bytes:
+    """Encode a command that only migrates the state to the version of ``cls``, and returns the state's version.
+
+    Any other command of that version also migrates the state before it runs.
+    """
+    if not any("__pyraft_schema__" in vars(base) for base in getattr(cls, "__mro__", ())):
+        raise ConfigError(f"expected a subclass of Replicated or SqliteFSM, got {cls!r:.200}")
+    return pack_migration(cls.__pyraft_schema__.version)
+
+
+def create_previous(schema: Schema, root: type[Machine]) -> Any:
+    """Create and attach the object of the preceding class version, which must be an instance of ``root``."""
+    assert schema.previous is not None
+    try:
+        previous = schema.previous()
+        if not isinstance(previous, root) or previous.__pyraft_schema__.version != schema.version - 1:
+            raise TypeError(f"{type(previous).__name__} is not a {root.__name__} class of that version")
+        previous._replicated.attach(previous)
+    except Exception as error:
+        raise UpdateNeededError(
+            f"cannot create version {schema.version - 1} of {schema.cls.__name__} from its previous argument: "
+            f"{error}"
+        ) from error
+    return previous
+
+
+def object_for(owner: Machine, version: int, source: str) -> Any:
+    """Return the object of a class version, or raise UpdateNeededError. ``source`` is for the message."""
+    found: Machine | None = owner
+    while found is not None and found.__pyraft_schema__.version != version:
+        found = found._replicated.previous
+    if found is not None:
+        return found
+    own = owner.__pyraft_schema__.version
+    advice = "Upgrade the application on this server" if version > own else "Pass that class as previous="
+    raise UpdateNeededError(
+        f"{source} has class version {version}, but this server runs version {own} of {type(owner).__name__}. "
+        f"{advice}"
+    )
+
+
+def reach_version(owner: Machine, version: int) -> None:
+    """Migrate the state for a command of class version ``version``, or reject a command that is too old."""
+    bookkeeping, current = owner._replicated, class_version(owner)
+    if version > current or not bookkeeping.has_history:
+        # Without history, an older command is not a late one: this server lacks the class that applied it.
+        object_for(owner, version, "the log")
+    bookkeeping.has_history = True
+    _migrate(owner, version)
+    if version < current:
+        check_caller(holder_of(owner), version)
+
+
+def check_not_skipped(owner: Machine, call: Call) -> None:
+    """Stop at a leader's migration if the entries before it were applied as if it had already run."""
+    bookkeeping = owner._replicated
+    is_skipped = call.name == MIGRATE and call.arguments and call.version == class_version(owner) > 1
+    if is_skipped and bookkeeping.has_executed and not bookkeeping.has_history:
+        raise UpdateNeededError(
+            f"the log migrates the state to class version {call.version}, but this server has applied the earlier "
+            "entries with that version, because it had previous=None. Pass the older class as previous=, empty "
+            "this server's data directory, and let it rejoin the cluster"
+        )
+
+
+def _migrate(owner: Machine, version: int, is_trial: bool = False) -> list[Difference]:
+    steps = [object_for(owner, step, "the log") for step in range(class_version(owner) + 1, version + 1)]
+    discarded = owner._replicated.migrate(owner, steps, is_trial) if steps else []
+    if steps and not is_trial:
+        _log.info("migrated the state from class version %d to %d", version - len(steps), version)
+        for difference in discarded:
+            _log.warning("%s", difference.text)
+        owner._replicated.review(owner)
+    return discarded
+
+
+def try_migration(owner: Machine, version: int, log: Log) -> list[Difference]:
+    """Run the migrations up to ``version`` as the entry ``log`` would, and change nothing. FSM thread only.
+
+    Returns:
+        What they discard without saying so.
+
+    Raises:
+        UpdateNeededError: A migration failed. Its exception is the cause.
+    """
+    bookkeeping = owner._replicated
+    with bookkeeping.lock:
+        clock = bookkeeping.clock
+        try:
+            return list(bookkeeping.in_context(log, partial(_migrate, owner, version, True)))
+        finally:
+            bookkeeping.clock = clock
+
+
+def migration_failure(new: Machine, error: Exception) -> UpdateNeededError:
+    """Return the error for a migration that raised ``error``.
+
+    It is fatal outside a trial. If it only failed the command, a server that replays the log with a corrected
+    ``migrate`` would migrate at an earlier index than the others.
+    """
+    return UpdateNeededError(
+        f"{type(new).__name__}.migrate failed to migrate the state to version {new.__pyraft_schema__.version}: "
+        f"{error!r}. Correct it and restart the server, whose log and snapshots are intact"
+    )
+
+
+def check_caller(holder: Machine, version: int) -> None:
+    schema = holder.__pyraft_schema__
+    if version < schema.compatible_with:
+        raise outdated_call(schema, version)
+
+
+def outdated_call(schema: Schema, version: int) -> CommandFailedError:
+    # Never change this text, because sessions store it.
+    return CommandFailedError(
+        TOO_LATE,
+        f"the caller uses class version {version}, but the state has version {schema.version}. Nothing was "
+        "changed. Upgrade the caller",
+    )

@@ -1,0 +1,258 @@
+"""Run the commands and queries of a state machine, and check a command before it enters the log."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from ...errors import CommandFailedError, CommandTooLargeError, ConfigError, ReadTimeoutError
+from ...fsm import OnDiskFSM, UpdateNeededError
+from ...log import Log
+from ..calls import MIGRATE, MIGRATION_PENDING, Call, UnknownCallError, decode_call, is_query, pack_typed
+from ..codec import command_error, is_applying, pack, pack_answer, pack_refusal, unpack
+from ..limits import check_limits
+from .class_versions import check_caller, check_not_skipped, object_for, outdated_call, reach_version
+from .exceptions import for_local_caller
+from .fit import find_method
+from .machine import Machine, class_version, holder_of, is_machine, is_remote
+from .manifest_checks import check_manifest, without_defaults
+from .validated_defaults import decode_at
+from .values import TypeTable, UnknownTypeError
+
+_ATOMS = (type(None), bool, int, float, str, bytes)
+TYPE_ADVICE = (
+    "Upgrade the application on this server. If this is the newer code, keep the old types in the previous "
+    "class version"
+)
+
+
+def apply_call(owner: Machine, log: Log) -> Any:
+    """Run the command in ``log``, after any migration that it requires, and return its result."""
+    try:
+        call = decode_call(log.data)
+    except ConfigError:
+        raise command_error("BadCommand") from None
+    # Trust the sender's marker rather than the local class. Otherwise servers with different versions of
+    # the class could disagree, and a server without such a command would stop.
+    if is_query(log.data):
+        raise command_error("IsQuery")
+    bookkeeping = owner._replicated
+    with bookkeeping.lock:
+        applying = is_applying.set(True)
+        try:
+            bookkeeping.attach(owner)
+            return bookkeeping.in_context(log, partial(_apply_call, owner, call, log))
+        finally:
+            is_applying.reset(applying)
+
+
+def _apply_call(owner: Machine, call: Call, log: Log) -> Any:
+    if call.name == MIGRATE and call.is_typed and call.arguments not in ([], [log.index]):
+        return class_version(owner)  # The migration was tried on another state than this one.
+    bookkeeping = owner._replicated
+    is_current = bookkeeping.older is None and call.version == owner.__pyraft_schema__.version
+    if is_current and bookkeeping.has_history:
+        holder = owner
+    else:
+        check_not_skipped(owner, call)
+        reach_version(owner, call.version)
+        holder = holder_of(owner)
+    if not call.is_typed:
+        return _copy_result(_run_command(owner, holder, call, log))
+    if call.name == MIGRATE:
+        return class_version(owner)
+    result = _run_command(owner, holder, call, log)
+    return _copy_typed_result(result, holder.__pyraft_schema__.types, keep_plain=is_remote(log))
+
+
+def _run_command(owner: Machine, holder: Machine, call: Call, log: Log) -> Any:
+    bookkeeping, version = holder._replicated, holder.__pyraft_schema__.version
+    spec = find_method(type(holder), call.name, "command")
+    if (manifest := owner._replicated.manifests.get(version)) is not None:
+        checked = owner._replicated.checked
+        if not checked or checked.pop(bytes(log.data), None) is not manifest.active:
+            check_manifest(manifest, version, call, log)
+        call = without_defaults(call, spec, manifest)
+    try:
+        arguments = decode_at(owner._replicated.cluster_version, partial(_arguments, holder), call)
+    except UnknownTypeError as error:
+        raise _cannot_run(owner, call, f"cannot apply {call.name[:200]!r}: {error}. {TYPE_ADVICE}") from None
+    except ValueError:
+        raise command_error("BadCommand") from None
+    bookkeeping.is_applying, bookkeeping.is_plain_call = True, not call.is_typed
+    try:
+        if spec is None:
+            raise UnknownCallError(call.name)
+        return owner._replicated.atomically(partial(spec.run, holder, arguments))
+    except UnknownCallError as unknown:
+        raise _cannot_run(
+            owner,
+            call,
+            f"{type(holder).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
+            "log contains it. Upgrade the application on this server, or restore the method if a "
+            "newer version removed it",
+        ) from None
+    except Exception as error:
+        # The stored result of a plain call is the same for the original exception, which is much cheaper.
+        if owner.is_fatal(error) or (not call.is_typed and is_remote(log)):
+            raise
+        failure = for_local_caller(error, holder.__pyraft_schema__.types if call.is_typed else None)
+    finally:
+        bookkeeping.is_applying = bookkeeping.is_plain_call = False
+    try:
+        raise failure  # Outside the handler, so that the original does not become its context.
+    finally:
+        del failure  # The traceback refers to this frame.
+
+
+def _cannot_run(owner: Machine, call: Call, reason: str) -> Exception:
+    """Return the error for a call in the log that this code lacks a command, parameter or type for.
+
+    The other members may have run it, so this one stops. Without a manifest, a call of an older class version is
+    the exception: it may have been checked before the migration that precedes it, so every member rejects it.
+    """
+    schema = holder_of(owner).__pyraft_schema__
+    if call.version < schema.version and schema.version not in owner._replicated.manifests:
+        return outdated_call(schema, call.version)
+    return UpdateNeededError(reason)
+
+
+def _arguments(holder: Machine, call: Call) -> list[Any]:
+    arguments: list[Any] = (
+        holder.__pyraft_schema__.types.decode(call.arguments) if call.is_typed else call.arguments
+    )
+    return arguments
+
+
+def run_query(owner: Any, data: bytes) -> bytes:
+    """Run an encoded ``@query`` call on ``owner`` and return the encoded result. Thread-safe.
+
+    Raises:
+        ReadTimeoutError: The on-disk state of this server cannot be read, so the client should try another.
+    """
+    try:
+        check_limits(data, "the query")
+    except (ConfigError, CommandTooLargeError) as error:
+        return pack_refusal(error)
+    try:
+        call = decode_call(data)
+    except ConfigError:
+        return pack_refusal(command_error("UnknownQuery"))
+    if isinstance(owner, OnDiskFSM) and not is_machine(owner):
+        return _answer_query(owner, call)
+    try:
+        class_version(owner)  # The state starts in the oldest version.
+        # Encode within the read: the result may refer to the state.
+        answer: bytes = owner._replicated.read(
+            owner, lambda holder: _answer_query(_check_query(holder, call), call)
+        )
+    except (CommandFailedError, ConfigError) as error:
+        return pack_refusal(error)
+    return answer
+
+
+def _check_query(holder: Machine, call: Call) -> Machine:
+    current = holder.__pyraft_schema__.version
+    check_caller(holder, call.version)
+    if call.version > current:
+        spec = find_method(type(holder), call.name, "query")
+        if call.compatible_with > current or spec is None or not spec.accepts(len(call.arguments)):
+            text = f"the caller uses class version {call.version}, but the state still has version {current}"
+            raise CommandFailedError(MIGRATION_PENDING, text)
+    return holder
+
+
+def _answer_query(owner: Any, call: Call) -> bytes:
+    spec = find_method(type(owner), call.name, "query")
+    if spec is None:
+        return pack_refusal(command_error("UnknownQuery"))
+    types = (
+        owner.__pyraft_schema__ if is_machine(owner) and owner.__pyraft_schema__.methods else spec.schema
+    ).types
+    try:
+        arguments = types.decode(call.arguments) if call.is_typed else call.arguments
+    except (UnknownTypeError, ValueError) as error:
+        return pack_refusal(_undecodable(call, error))
+    try:
+        result = spec.run(owner, arguments)
+        return pack_answer(_copy_typed_result(result, types, keep_plain=True) if call.is_typed else result)
+    except UnknownCallError:
+        return pack_refusal(command_error("UnknownQuery"))
+    except Exception as error:
+        if isinstance(owner, OnDiskFSM) and owner.is_fatal(error):
+            raise ReadTimeoutError(f"this member failed to read its state: {error!r}") from error
+        return pack_refusal(for_local_caller(error, types) if call.is_typed else error)
+
+
+def _undecodable(call: Call, error: Exception) -> ConfigError:
+    return ConfigError(
+        f"cannot decode the arguments of {call.name[:80]}: {error}. Upgrade the servers before their clients"
+    )
+
+
+def check_call(owner: Machine, data: bytes) -> None:
+    """Raise ConfigError unless ``data`` is a valid call of one of ``owner``'s commands."""
+    check_limits(data)
+    call = decode_call(data)
+    name, given = call.name[:80], len(call.arguments)
+    if is_query(data):
+        raise ConfigError(f"{name}: {command_error('IsQuery').text}")
+    current = class_version(owner)
+    if call.version > owner.__pyraft_schema__.version and without_migration(owner, data) is not None:
+        return
+    try:
+        if not owner._replicated.has_history:
+            object_for(owner, call.version, "the call")
+        holder = object_for(owner, max(call.version, current), "the call")
+    except UpdateNeededError as error:
+        raise ConfigError(str(error)) from None
+    is_migration = call.name == MIGRATE and call.is_typed and not given  # Only the leader may add an index.
+    # Every member rejects an outdated call when it applies it, with an error that the caller can recognize.
+    if is_migration or call.version < holder.__pyraft_schema__.compatible_with:
+        return
+    spec = find_method(type(holder), call.name, "command")
+    call = without_defaults(call, spec, owner._replicated.manifests.get(holder.__pyraft_schema__.version))
+    if spec is None or not spec.accepts(len(call.arguments)):
+        advice = (
+            "Upgrade the caller" if call.version < current else "Upgrade the servers before their clients"
+        )
+        raise ConfigError(
+            f"{type(holder).__name__} has no command {name!r} that takes {given} arguments. {advice}"
+        )
+    try:
+        _arguments(holder, call)
+    except (UnknownTypeError, ValueError) as error:
+        raise _undecodable(call, error) from error
+
+
+def without_migration(owner: Machine, data: bytes) -> bytes | None:
+    """Return the command ``data`` as a call of the state's class version, or None if it needs the newer one."""
+    try:
+        call, current = decode_call(data), class_version(owner)
+        if call.compatible_with > current:
+            return None
+        older = pack_typed(call._replace(version=current))
+        check_call(owner, older)
+    except ConfigError:
+        return None
+    return older
+
+
+def _copy_result(result: Any) -> Any:
+    """Copy ``result`` as a remote client would receive it, so that later commands cannot change it."""
+    if type(result) in _ATOMS:
+        return result
+    try:
+        return unpack(pack(result))
+    except ConfigError:
+        raise command_error("ResultNotSendable", type(result).__name__[:200]) from None
+
+
+def _copy_typed_result(result: Any, types: TypeTable, keep_plain: bool) -> Any:
+    """Copy the result of a typed call, either in its plain form or with its types."""
+    try:
+        plain = unpack(pack(types.encode(result)))
+        return plain if keep_plain else types.decode(plain)
+    except (UnknownTypeError, ValueError, ConfigError) as error:
+        name = error.type_name if isinstance(error, UnknownTypeError) else ""
+        raise command_error("ResultNotSendable", (name or type(result).__name__)[:200]) from None

@@ -1,0 +1,96 @@
+"""Check a state machine's code, and the calls to it, against the manifest in its state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from ...fsm import UpdateNeededError
+from ...log import Log
+from ..calls import MIGRATE, Call, MethodSpec
+from ..codec import TOO_EARLY, pack
+from .fit import Severity, class_facts, class_terms, find_method, lacking_terms
+from .machine import Machine, all_versions, class_version, holder_of, is_machine, is_remote, manifest_of
+from .manifest import Manifest, Term, is_default, missing_terms, unpack_manifests
+from .schema import Schema
+
+_MAX_CHECKED_CALLS, _MAX_CHECKED_BYTES = 1024, 16 * 1024  # At most 16 MiB in all.
+
+
+def adopt_manifests(fsm: Any, packed: bytes) -> None:
+    """Give a state machine the manifests that are now part of its state."""
+    if is_machine(fsm):
+        class_version(fsm)
+        fsm._replicated.manifests = unpack_manifests(packed)
+        fsm._replicated.review(fsm)
+
+
+def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, Any]:
+    """Describe the class of a version for the other members, with those of ``terms`` that it lacks. Thread-safe."""
+    owner._replicated.attach(owner)
+    for each in all_versions(owner):
+        if (schema := each.__pyraft_schema__).version == version:
+            declared = {*class_terms(schema), *_later_defaults(owner, schema)}
+            is_first = version > class_version(owner) or manifest_of(owner, version) is None
+            sources = class_facts(schema, is_first) | each._replicated.initial_values()
+            return {
+                "terms": sorted(declared, key=pack),
+                "lacks": lacking_terms(schema, terms),
+                "attributes": each._replicated.attribute_names(each),
+                "sources": dict(sorted(sources.items())),
+            }
+    return {"lacks": terms}
+
+
+def _later_defaults(owner: Machine, schema: Schema) -> Iterator[Term]:
+    """Yield the defaults of the parameters that compatible later versions add, whose callers already send them."""
+    for each in all_versions(owner):
+        if (later := each.__pyraft_schema__).compatible_with <= schema.version < later.version:
+            for term in class_terms(later):
+                spec = find_method(schema.cls, term[1], "command")
+                if term[0] == "argument" and spec is not None and term[2] >= len(spec.parameters):
+                    yield term
+
+
+def check_data_is_visible(fsm: Any) -> None:
+    """Raise UpdateNeededError if the code would serve the state that it has loaded without some of its data."""
+    for difference in fsm._replicated.differences if is_machine(fsm) else ():
+        if difference.severity is Severity.HIDES_DATA and not difference.is_guess:
+            raise UpdateNeededError(difference.text)
+
+
+def unusable_terms(owner: Machine, call: Call, data: bytes = b"") -> Iterator[Term]:
+    """Yield what ``call`` uses that is not active or that this code lacks. Thread-safe.
+
+    Nothing is yielded without a manifest, or if the class version alone decides about the call. With ``data``,
+    its encoding, a call that passes is not checked again when this member applies it under the same manifest.
+    """
+    schema = holder_of(owner).__pyraft_schema__
+    usable = owner._replicated.usable.get(schema.version)
+    is_migration = call.name == MIGRATE and call.is_typed
+    if usable is not None and not is_migration and schema.compatible_with <= call.version <= schema.version:
+        term, checked = None, owner._replicated.checked
+        for term in missing_terms(call, usable):
+            yield term
+        if term is None and call.is_typed and 0 < len(data) <= _MAX_CHECKED_BYTES:
+            if len(checked) >= _MAX_CHECKED_CALLS:
+                checked.clear()  # Some calls never reach the log.
+            checked[bytes(data)] = usable
+
+
+def check_manifest(manifest: Manifest, version: int, call: Call, log: Log) -> None:
+    """Reject a call that uses something outside the manifest, as every member does at this entry."""
+    for term in missing_terms(call, manifest.active):
+        refusal = manifest.refusal(call, version, term)
+        # Without a gateway, nothing would ever activate a new command for ``Raft.apply``.
+        if is_remote(log) or refusal.kind != TOO_EARLY:
+            raise refusal
+
+
+def without_defaults(call: Call, spec: MethodSpec | None, manifest: Manifest | None) -> Call:
+    """Drop the last arguments if this code has no parameters for them, and they are the defaults of newer code."""
+    if spec is None or manifest is None or len(call.arguments) <= (count := len(spec.parameters)):
+        return call
+    if all(is_default(call, position, manifest.active) for position in range(count, len(call.arguments))):
+        return call._replace(arguments=call.arguments[:count])
+    return call
