@@ -30,12 +30,7 @@ from ...runtime import Runtime, ThreadRuntime
 from ...status import RaftState
 from ...store import Sessions, Store, commands
 from ...store.codec import pack, read_answer, unpack
-from ...store.dispatch import (
-    check_command_limits,
-    is_store,
-    required_version,
-    store_of,
-)
+from ...store.dispatch import check_command_limits, is_store, required_version, store_of
 from ...store.internals import NO_SESSION
 from ...store.versions import TYPED_CALLS
 from .calls.first_session import FirstSession
@@ -72,7 +67,7 @@ from .reads import RefreshFuture, run_reads
 from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHandler, pack_request
 from .survey import Features, describe_features
 from .tracing import Tracing
-from .versions import version_too_low
+from .versions.requirements import version_too_low
 
 _SHARED_RPC_SECONDS = 0.1
 """Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
@@ -223,8 +218,7 @@ class Gateway:
         """
         if type(command) is not bytes or not self._is_leader() or not sessions.admission.has_room():
             return None
-        versions = sessions.versions
-        if versions.is_holding() or commands.required_version(command) > versions.current:
+        if sessions.held.is_holding() or commands.required_version(command) > sessions.versions.current:
             return None
         deadline = self._runtime.now() + timeout
         try:
@@ -352,7 +346,9 @@ class Gateway:
             return rejection
         newcomers = {id: address for id, address in voters.items() if members.find(id) is None}
         start = partial(self.raft.change_members, voters, timeout, dry_run=dry_run)
-        return start() if self.versions is None else self.versions.add_if_supported(newcomers, start)
+        return (
+            start() if self._sessions is None else self._sessions.vetting.add_if_supported(newcomers, start)
+        )
 
     def _resolve_removal(self, removal: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
         """Return the outcome of a removal, resolving an unknown outcome from the committed configuration.
@@ -602,14 +598,14 @@ class Gateway:
 
     def _forward(self, pending: PendingProposal) -> None:
         """Queue a proposal for the leader, unless an older leader would append it unchecked and stop at it."""
-        versions, proposal = self.versions, pending.proposal
-        if versions is not None and type(proposal) is OpenSession and versions.first_session.is_due:
-            first = versions.first_session
+        sessions, proposal = self._sessions, pending.proposal
+        if sessions is not None and type(proposal) is OpenSession and sessions.first_session.is_due:
+            first = sessions.first_session
             first.ask_leader().add_done_callback(partial(self._forward_first_session, first, pending))
             return
         if (
-            versions is None
-            or versions.current >= TYPED_CALLS
+            sessions is None
+            or sessions.versions.current >= TYPED_CALLS
             or type(proposal) is not ApplyCommand
             or type(proposal.command) is not bytes
             or required_version(self.fsm, proposal.command) < TYPED_CALLS
@@ -627,7 +623,7 @@ class Gateway:
             else:
                 pending.finish(ProposalOutcome(NOT_APPLIED, str(error)))
 
-        versions.require(Features(TYPED_CALLS)).add_done_callback(resume)
+        sessions.versions.require(Features(TYPED_CALLS)).add_done_callback(resume)
 
     def _forward_first_session(self, first: FirstSession, pending: PendingProposal, asked: Any) -> None:
         if (refusal := first.refusal(asked)) is None:
@@ -659,9 +655,9 @@ class Gateway:
 
     def _change_members(self, change: ChangeMembers) -> RaftFuture[Any]:
         start = partial(change_members, self.raft, self._join_handler, change)
-        if self.versions is None or change.verb not in ("add", "add-nonvoter", "join") or not change.address:
+        if self._sessions is None or change.verb not in ("add", "add-nonvoter", "join") or not change.address:
             return start()
-        return self.versions.add_if_supported({change.id: change.address}, start)
+        return self._sessions.vetting.add_if_supported({change.id: change.address}, start)
 
     # -- RPCs from other members -------------------------------------------------------------------
 

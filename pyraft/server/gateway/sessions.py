@@ -26,6 +26,7 @@ from ...store.dispatch import check_command_limits, check_request, is_store, rej
 from ...store.domain.machine import is_machine
 from ...store.internals import NO_SESSION
 from .calls.direct import DirectCalls
+from .calls.first_session import FirstSession
 from .futures import when_all_done
 from .key_ages import KeyAges
 from .proposals import (
@@ -49,7 +50,10 @@ from .proposals import (
 )
 from .queue_backoff import QueueBackoff
 from .session_expiry import SessionExpiry
-from .versions import ClusterVersions, StoreDisabledError, version_too_low
+from .versions.enabling import ClusterVersions, StoreDisabledError
+from .versions.holding import HeldCommands
+from .versions.requirements import CommandRequirements, version_too_low
+from .versions.vetting import Vetting
 
 VERSION = 1
 MIN_TTL, MAX_TTL = 0.1, 86_400.0
@@ -151,12 +155,16 @@ class SessionHandler:
         self._append = RaftInternals(raft).apply
         self._sessions = sessions
         self.versions = ClusterVersions(raft, sessions, runtime)
+        self.first_session = FirstSession(raft, sessions, runtime, self.versions.surveyor)
+        self.held = HeldCommands(sessions, self.versions, self.first_session, runtime)
+        self.vetting = Vetting(raft, sessions, self.versions, runtime)
+        self._requirements = CommandRequirements(raft, sessions, self.versions, runtime)
         store = sessions.store
         self._backoff = None if store is None else QueueBackoff(raft, sessions, store, runtime)
         self.ages = None if store is None else KeyAges(raft, sessions, store, runtime)
         self.admission = AdmissionQueue(raft, runtime)
         self.direct_calls = (
-            DirectCalls(raft, sessions, self.versions, runtime) if is_machine(sessions.fsm) else None
+            DirectCalls(raft, sessions, self._requirements, runtime) if is_machine(sessions.fsm) else None
         )
         self._expiry = SessionExpiry(
             raft, sessions, runtime, self._on_tick, self.ages, self._poll, self.admission
@@ -254,7 +262,7 @@ class SessionHandler:
 
         An entry for a session that does not exist needs this too: only ``Sessions`` would skip its command.
         """
-        first = self.versions.first_session
+        first = self.first_session
         if not first.is_due:
             return action
         asked = first.ask_members()  # The version gate holds back entries until this is done.
@@ -275,9 +283,9 @@ class SessionHandler:
             except Exception as failure:  # A command that was held has no caller left to receive it.
                 done(ProposalOutcome(classify_error(failure), str(failure)))
 
-        if self.versions.is_holding():
+        if self.held.is_holding():
             self._expiry.record_activity(session)
-            self.versions.hold(start)
+            self.held.hold(start)
         else:
             start()
 
@@ -296,7 +304,7 @@ class SessionHandler:
     ) -> None:
         """Call ``submit`` once the cluster has what the commands require, or is known to lack it.
 
-        ``submit`` receives the completed future of ``ClusterVersions.admit``, or None if there was none. If the
+        ``submit`` receives the completed future of ``CommandRequirements.admit``, or None if there was none. If the
         commands have to wait, their arrival counts as activity of ``session``.
         """
 
@@ -313,7 +321,7 @@ class SessionHandler:
             except RaftError as failure:
                 done(ProposalOutcome(classify_error(failure), str(failure)))
 
-        admission = self.versions.admit(commands, store_commands)
+        admission = self._requirements.admit(commands, store_commands)
         if admission is None:
             finish(None)
         else:
@@ -340,10 +348,10 @@ class SessionHandler:
         if type(proposal) is StoreCommand:
             extension = extensions.do_in_store(ttl=proposal.ttl)
         else:
-            if admission is not None and (refusal := self.versions.refusal(command)):
+            if admission is not None and (refusal := self._requirements.refusal(command)):
                 done(ProposalOutcome(OK, refusal))
                 return
-            if admission is not None and not (command := self.versions.harmless(command)):
+            if admission is not None and not (command := self._requirements.harmless(command)):
                 raise NotAppliedError(
                     "the class version changed while the command was waiting; send it again"
                 )
@@ -493,7 +501,7 @@ class SessionHandler:
             for number, (command, ttl) in enumerate(request.commands, request.number):
                 form: bytes | None = command
                 if command and number not in request.for_store:
-                    form = self.versions.harmless(command) or rejected_form(
+                    form = self._requirements.harmless(command) or rejected_form(
                         self._sessions, self.versions.current
                     )
                 if form is None:
@@ -548,7 +556,7 @@ class SessionHandler:
             if result == _UNKNOWN_COMMAND:
                 is_for_store = request.number + position in request.for_store
                 result = (
-                    self.versions.explain_rejection(request.commands[position][0], is_for_store, reason)
+                    self._requirements.explain_rejection(request.commands[position][0], is_for_store, reason)
                     or result
                 )
             results.append(result)

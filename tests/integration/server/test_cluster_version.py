@@ -43,8 +43,8 @@ def test_version_stays_until_a_command_needs_it_and_survives_a_restart():
 
 
 def test_version_rises_by_itself_after_the_rollback_period(monkeypatch):
-    monkeypatch.setattr("pyraft.server.gateway.versions._POLL_SECONDS", 1.0)
-    monkeypatch.setattr("pyraft.server.gateway.versions._ROLLBACK_SECONDS", 6.0)
+    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._POLL_SECONDS", 1.0)
+    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._ROLLBACK_SECONDS", 6.0)
     with scenario() as sim:
         sim.cluster.run(2)
         upgrade = report_old_version(sim.gateway(followers(sim)[0]))
@@ -187,8 +187,8 @@ def test_update_starts_over_if_the_key_expires_after_it_was_read(tmp_path, is_re
 
 
 def test_each_version_has_a_rollback_period_of_its_own(monkeypatch):
-    monkeypatch.setattr("pyraft.server.gateway.versions._POLL_SECONDS", 1.0)
-    monkeypatch.setattr("pyraft.server.gateway.versions._ROLLBACK_SECONDS", 6.0)
+    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._POLL_SECONDS", 1.0)
+    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._ROLLBACK_SECONDS", 6.0)
     with scenario() as sim:
         old = sim.gateway(followers(sim)[0])
         describe = old.describe

@@ -10,7 +10,7 @@ import pytest
 
 from pyraft import Client, query
 from pyraft.server import Server
-from pyraft.server.gateway.versions import ClusterVersions
+from pyraft.server.gateway.versions.enabling import ClusterVersions
 from pyraft.server.http import reads
 from pyraft.store import SqliteFSM, encode_call
 from pyraft.store.codec import pack

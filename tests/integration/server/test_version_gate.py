@@ -83,7 +83,7 @@ def test_command_that_arrives_while_the_winner_takes_office_waits_for_the_versio
         with monkeypatch.context() as patch:
             patch.setattr(type(gateway.raft), "state", RaftState.CANDIDATE)
             future = gateway.apply(PUT)
-            assert not gateway.versions._first_attempts
+            assert not gateway._sessions.held._first_attempts
 
         sim.wait(future)
         assert gateway.versions.current == MAX_VERSION
@@ -95,8 +95,8 @@ def test_waiting_command_fails_if_its_admission_raises(monkeypatch):
 
     with scenario() as sim:
         gateway = sim.gateway()
-        monkeypatch.setattr(gateway.versions, "admit", admit)
-        assert gateway.versions.is_holding()
+        monkeypatch.setattr(gateway._sessions._requirements, "admit", admit)
+        assert gateway._sessions.held.is_holding()
 
         with pytest.raises(ConfigError, match="cannot be loaded"):
             sim.wait(gateway.apply(PUT))
@@ -215,7 +215,9 @@ def test_follower_that_has_not_caught_up_forwards_a_command_and_admits_no_older_
         assert sim.wait(gateway.apply(GATED)) == 0
 
         report_old_version(sim.gateway(old))
-        added = gateway.versions.add_if_supported({old.id: old.raft.status().address}, gateway.refresh)
+        added = gateway._sessions.vetting.add_if_supported(
+            {old.id: old.raft.status().address}, gateway.refresh
+        )
         sim.cluster.run(0.3)
         release()
         with pytest.raises(ConfigError, match="the cluster version is 3"):

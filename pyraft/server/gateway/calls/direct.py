@@ -21,7 +21,7 @@ from ....store import Sessions
 from ....store.codec import read_answer
 from ....store.dispatch import call_in
 from ....store.extensions import MARK
-from ..versions import ClusterVersions
+from ..versions.requirements import CommandRequirements
 
 _LEADERLESS_SECONDS = 30.0  # As long as a forwarded command waits for a leader.
 _SMALL_QUEUE = 64
@@ -40,10 +40,12 @@ class _Waiting(NamedTuple):
 class DirectCalls:
     """The gate of ``RaftInternals.guard_proposals``."""
 
-    def __init__(self, raft: Raft, sessions: Sessions, versions: ClusterVersions, runtime: Runtime) -> None:
+    def __init__(
+        self, raft: Raft, sessions: Sessions, requirements: CommandRequirements, runtime: Runtime
+    ) -> None:
         self._raft = raft
         self._sessions = sessions
-        self._versions = versions
+        self._requirements = requirements
         self._runtime = runtime
         self._lock = runtime.lock()
         self._waiting: deque[_Waiting] = deque()
@@ -69,7 +71,7 @@ class DirectCalls:
         if not is_own and len(self._waiting) >= min(_SMALL_QUEUE, capacity):
             with suppress(TimeoutError, WouldDeadlockError):
                 self._drained.result(timeout)
-        if is_own or not (self._waiting or self._versions.is_new(data)):
+        if is_own or not (self._waiting or self._requirements.is_new(data)):
             submit(data, self._remaining(timeout, deadline))
         elif len(self._waiting) >= capacity:
             future.try_set_exception(
@@ -114,12 +116,14 @@ class DirectCalls:
         """Submit the waiting calls in order. The future ``check`` has the refusals of the first ``checked``."""
         while True:
             call = self._waiting[0]  # It stays, or a new call would overtake it.
-            is_new = not call.future.done() and self._versions.is_new(call.data)
+            is_new = not call.future.done() and self._requirements.is_new(call.data)
             error = None if check is None else check.exception()
             if is_new and (checked <= 0 or (isinstance(error, ReadTimeoutError) and self._may_wait(call))):
                 with self._lock:
                     commands = [b"" if each.future.done() else each.data for each in self._waiting]
-                self._versions.check_direct(commands).add_done_callback(partial(self._release, len(commands)))
+                self._requirements.check_direct(commands).add_done_callback(
+                    partial(self._release, len(commands))
+                )
                 return
             is_claimed = self._claim(call.future)
             try:
@@ -127,7 +131,9 @@ class DirectCalls:
                     raise NotAppliedError(f"failed to ask the members whether they can run the call: {error}")
                 refusal = check.result()[-checked] if is_new else None
                 # A compatible call that may not migrate the state runs on the current class version.
-                data = self._versions.harmless(call.data) or read_answer(refusal) if refusal else call.data
+                data = (
+                    self._requirements.harmless(call.data) or read_answer(refusal) if refusal else call.data
+                )
                 if is_claimed:
                     call.submit(data, self._remaining(call.timeout, call.deadline))
             except Exception as failure:

@@ -1,0 +1,297 @@
+"""Enable a cluster version, a class version or the store beside a state machine once every member supports it.
+
+Older releases cannot run in the cluster once its version has been raised. The leader therefore waits for an hour
+after the last member has been upgraded, so that the operator can still roll back, unless a feature needs the new
+version sooner. The leader does not wait until the first use of such a feature, because a member may be down by
+then, and the version can be raised only while every member responds. A new cluster has no release to roll back
+to, so it takes the highest version at once.
+
+Safety does not depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``).
+The checks here protect availability, by not raising the version while such a member exists.
+
+The class version of a state machine is raised in the same way, but only when a call needs it; see ``migrations``.
+The commands and types within a class version are enabled by ``manifests``.
+A ``Store`` beside the state machine is enabled as soon as every member has one.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import Any
+
+from ....errors import NotAppliedError, UnsupportedProtocolError
+from ....futures import RaftFuture
+from ....log import Log
+from ....raft import Raft
+from ....runtime import Runtime
+from ....store import Sessions, extensions
+from ....store.calls import pack_migration
+from ....store.dispatch import class_versions, expected_version, required_version
+from ....store.versions import INITIAL_VERSION, MAX_VERSION, SIDE_STORE, TRIED_MIGRATIONS, raise_version
+from ..calls.clock import ClockRepair
+from ..calls.manifests import Manifests
+from ..futures import chain
+from ..migrations import ClassVersionError, Migrations
+from ..proposals import STORE_DISABLED
+from ..survey import (
+    PROBE_TIMEOUT,
+    Features,
+    Survey,
+    Surveyor,
+    applied_version,
+    find_lacking,
+    supported_features,
+)
+
+_log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 1.0
+_ROLLBACK_SECONDS = 3600.0
+_POLL_SECONDS = 60.0
+_STORE = Features(SIDE_STORE, store=True)
+
+_Step = tuple[Features, Log | None]
+"""A log entry, or None for a migration, and what every member must support before it is appended."""
+
+
+class StoreDisabledError(UnsupportedProtocolError):
+    """Some members have no store beside their state machine."""
+
+
+class ClusterVersions:
+    """The features that the cluster has enabled, and the leader's attempts to enable more.
+
+    The public methods never block, and all except ``tick`` are thread-safe.
+
+    Attributes:
+        holds_migrations: Whether this member leaves it to the operator to start a migration.
+    """
+
+    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
+        self.holds_migrations = False
+        self._raft = raft
+        self._sessions = sessions
+        self._runtime = runtime
+        self.surveyor = Surveyor(raft, sessions, runtime)
+        self.migrations = Migrations(raft, sessions, runtime)
+        self.manifests = Manifests(raft, sessions, runtime, self.surveyor)
+        self._clock = ClockRepair(raft, sessions, runtime, self.surveyor)
+        self._lock = runtime.lock()
+        self._attempts: dict[tuple[Features, bool], RaftFuture[Any]] = {}  # The attempts in progress.
+        self._retry_at = self._polled_at = -inf
+        self._logged_errors: dict[str, str] = {}
+        self._supported_since: dict[int, float] = {}  # Since when all members have supported each version.
+
+    @property
+    def current(self) -> int:
+        """The cluster version that this server has applied."""
+        return self._sessions.cluster_version
+
+    def enabled(self) -> Features:
+        """Return the features that are enabled in this server's state."""
+        return Features(self.current, class_versions(self._sessions)[0], self._sessions.is_store_enabled)
+
+    def _then(self, first: RaftFuture[Any], step: Callable[[RaftFuture[Any]], Any]) -> RaftFuture[Any]:
+        return chain(first, step, RaftFuture(self._runtime))
+
+    def migrate(self) -> RaftFuture[int]:
+        """Migrate to the highest class version that a member has, even if migrations are held.
+
+        The future has the resulting class version, or fails like that of ``require``.
+        """
+
+        def start(surveyed: RaftFuture[Survey]) -> RaftFuture[Any]:
+            members = filter(None, surveyed.result().descriptions.values())
+            version = max(supported_features(about).class_version for about in members)
+            needed = (
+                required_version(self._sessions, pack_migration(version)) if version > 1 else INITIAL_VERSION
+            )
+            return self.require(Features(needed, version), is_requested=True)
+
+        migrated = self._then(self.surveyor.survey(), start)
+        return self._then(migrated, lambda done: done.result() or self.enabled().class_version)
+
+    def check_not_held(self, required: Features, survey: Survey) -> None:
+        """Raise ClassVersionError if any member leaves migrations to the operator."""
+        others = filter(None, survey.descriptions.values())
+        if self.holds_migrations or any(about.get("holds_migrations") for about in others):
+            raise self.rejection(required, "migrations are held; run `pyraft migrate`")
+
+    def require(
+        self, required: Features, preferred: int = INITIAL_VERSION, is_requested: bool = False
+    ) -> RaftFuture[Any]:
+        """Return a future that resolves once this server has applied the entries that enable ``required``.
+
+        The leader appends these entries if all members, including non-voters, support them. Concurrent calls share
+        one attempt. If the cluster version has to rise and all members support ``preferred``, it rises that far.
+        A migration that any member holds runs only if the operator has asked for it, as ``is_requested`` says.
+
+        Raises:
+            UnsupportedProtocolError: Through the future, if members lack a feature or do not respond. The message
+                names them.
+            NotLeaderError: Through the future, if no member stands in the way but this server is a follower.
+            RaftError: Through the future, for the same reasons as ``Raft.apply``.
+        """
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        if self.enabled().covers(required):
+            future.try_set_result(None)
+            return future
+        with self._lock:
+            self._attempts = {key: attempt for key, attempt in self._attempts.items() if not attempt.done()}
+            if self._attempts.setdefault((required, is_requested), future) is not future:
+                return self._attempts[required, is_requested]
+
+        def start(surveyed: RaftFuture[Survey]) -> RaftFuture[Any] | None:
+            survey, version = surveyed.result(), required.cluster_version
+            is_due = self.enabled().class_version < required.class_version
+            if is_due and not is_requested and not find_lacking(required, survey.descriptions).class_version:
+                self.check_not_held(required, survey)
+            if self.current < version and not any(find_lacking(Features(preferred), survey.descriptions)):
+                version = max(version, preferred)
+            with_trial = required._replace(cluster_version=TRIED_MIGRATIONS)
+            if required.class_version > 1 and not any(find_lacking(with_trial, survey.descriptions)):
+                version = max(version, TRIED_MIGRATIONS)
+            return self._append(_steps(required._replace(cluster_version=version)), survey)
+
+        return chain(self.surveyor.survey(), start, future)
+
+    def _append(self, steps: Sequence[_Step], survey: Survey) -> RaftFuture[Any] | None:
+        """Append the entries that are still needed, each after the previous one has been applied."""
+        steps = [step for step in steps if not self.enabled().covers(step[0])]
+        if not steps:
+            return None
+        required, entry = steps[0]
+        if self._raft.status().configuration != survey.configuration:
+            raise NotAppliedError("the membership changed while the members reported their features")
+        may_be_silent = self._may_be_silent(required, survey)
+        lacking = find_lacking(required, survey.descriptions, may_be_silent)
+
+        def proceed(done: RaftFuture[Any]) -> RaftFuture[Any] | None:
+            done.result()
+            return self._append(steps[1:], survey)
+
+        def reject_unless_enabled(caught_up: RaftFuture[Any]) -> RaftFuture[Any] | None:
+            check_caught_up(caught_up)
+            if not self.enabled().covers(required):
+                raise self.rejection(required, lacking.advice())
+            return self._append(steps[1:], survey)
+
+        if lacking.cluster_version or lacking.class_version or lacking.store:
+            raise self.rejection(required, lacking.advice())
+        if lacking.response:  # They do not matter if this server has merely not applied the entry yet.
+            return self._then(self._raft.read_index(PROBE_TIMEOUT), reject_unless_enabled)
+        migrate = partial(self.migrations.migrate, required.class_version, survey, may_be_silent)
+        if entry is not None:
+            applied: RaftFuture[Any] = self._raft.apply_log(entry, 0)
+        elif self.manifests.is_enabled:  # The entry that follows the migration must find the new manifest.
+            applied = self._then(
+                self.manifests.update(required.class_version), lambda done: done.result() or migrate()
+            )
+        else:
+            applied = migrate()
+        applied.add_done_callback(self._log_success)
+        return self._then(applied, proceed)
+
+    def _may_be_silent(self, required: Features, survey: Survey) -> set[str]:
+        """Return the members that need not respond before ``required`` is enabled.
+
+        Raises:
+            NotAppliedError: No quorum of a new cluster has responded yet. The others may all stop at the entry.
+        """
+        if Features(applied_version(survey.descriptions.values())).covers(required):
+            return set(survey.descriptions)  # The cluster version never decreases, so this server is behind.
+        if not self.surveyor.is_new_cluster:
+            return set()
+        if not survey.has_quorum():
+            raise NotAppliedError("the cluster is waiting for a quorum to report the supported features")
+        # A new cluster has no older deployment to protect, but a silent leader would append a command unchecked.
+        return {id for id in survey.descriptions if id != self._raft.leader_id}
+
+    def rejection(self, required: Features, advice: str) -> UnsupportedProtocolError:
+        """Return the error for features that cannot be enabled."""
+        enabled = self.enabled()
+        if required.store:
+            return StoreDisabledError(f"{STORE_DISABLED}; use call() or apply(), or enable them: {advice}")
+        if required.class_version > 1:
+            return ClassVersionError(
+                f"class version {required.class_version} is required, but the state has version "
+                f"{enabled.class_version}: {advice}"
+            )
+        return UnsupportedProtocolError(
+            f"cluster version {required.cluster_version} is required, but the cluster is at version "
+            f"{enabled.cluster_version}: {advice}"
+        )
+
+    def tick(self, is_leader: bool) -> None:
+        """Enable what the state machine needs, and the versions whose rollback period is over."""
+        now, sessions, is_new = self._runtime.now(), self._sessions, self.surveyor.is_new_cluster
+        self.manifests.tick(is_leader)
+        self._clock.tick(is_leader)
+        if now >= self._polled_at + (RETRY_SECONDS if is_new else _POLL_SECONDS):
+            if is_leader and self.current < MAX_VERSION:
+                self._polled_at = now
+                self.raise_if_due()
+            elif is_new and not self.surveyor.knows_all_members():
+                self._polled_at = now
+                self.surveyor.survey()  # This server may become the leader after a member has gone down.
+        if not is_leader or now < self._retry_at:
+            return
+        # These attempts are separate, because a member without a store must not hold back the version.
+        wanted = {
+            "raise the cluster version": Features(max(sessions.wanted_version, expected_version(sessions)))
+        }
+        if sessions.store is not None and not sessions.is_store_enabled:
+            wanted["enable the store"] = _STORE
+        for action, required in wanted.items():
+            if not self.enabled().covers(required):
+                self._retry_at = now + RETRY_SECONDS
+                self.require(required).add_done_callback(partial(self._log_failure, action))
+
+    def raise_if_due(self) -> RaftFuture[Any]:
+        """Raise the version if every survey during the rollback period found that all members support it."""
+        now = self._runtime.now()
+
+        def evaluate(surveyed: RaftFuture[Survey]) -> RaftFuture[Any]:
+            # Each version has its own period, so an older member does not hold back those that it supports.
+            since = self._supported_since = {
+                version: self._supported_since.get(version, now)
+                for version in range(INITIAL_VERSION, MAX_VERSION + 1)
+                if not any(find_lacking(Features(version), surveyed.result().descriptions))
+            }
+            is_new = self.surveyor.is_new_cluster
+            due = [version for version in since if is_new or now - since[version] >= _ROLLBACK_SECONDS]
+            return self.require(Features(max(due, default=INITIAL_VERSION)))
+
+        return self._then(self.surveyor.survey(), evaluate)
+
+    def _log_success(self, applied: Any) -> None:
+        if applied.exception() is None:
+            _log.info("enabled features cluster_version=%d class_version=%d store=%s", *self.enabled())
+
+    def _log_failure(self, action: str, attempt: Any) -> None:
+        error = attempt.exception()
+        if isinstance(error, UnsupportedProtocolError) and str(error) != self._logged_errors.get(action):
+            self._logged_errors[action] = str(error)
+            _log.warning("failed to %s: %s; retrying", action, error)
+
+
+def check_caught_up(read_index: RaftFuture[Any]) -> None:
+    """Raise NotAppliedError if this server may not have applied every entry that enables a feature."""
+    error = read_index.exception()
+    # A leader that serves no read index predates cluster versions, so it has enabled nothing.
+    if error is not None and not isinstance(error, UnsupportedProtocolError):
+        raise NotAppliedError(f"this server cannot tell yet which features are enabled: {error}")
+
+
+def _steps(required: Features) -> list[_Step]:
+    """Return the entries that enable ``required`` in a cluster that has enabled nothing."""
+    version, class_version, store = required
+    for_store = [raise_version(SIDE_STORE), extensions.enable_store()] if store else []
+    return [
+        *((_STORE, Log(extensions=extension)) for extension in for_store),
+        (Features(version), Log(extensions=raise_version(version))),
+        (Features(class_version=class_version), None),
+    ]

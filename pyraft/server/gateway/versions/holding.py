@@ -1,0 +1,91 @@
+"""Hold commands back during a migration, the check of the first session, or the first attempt to raise the version."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from ....futures import RaftFuture
+from ....runtime import Runtime
+from ....store import Sessions
+from ....store.dispatch import expected_version
+from ....store.versions import MAX_VERSION, SAFE_DROPS
+from ..calls.first_session import FirstSession
+from ..survey import Features
+from .enabling import ClusterVersions
+
+_log = logging.getLogger(__name__)
+
+
+class HeldCommands:
+    """The commands that wait, in order of arrival. The methods are thread-safe and never block."""
+
+    def __init__(
+        self, sessions: Sessions, versions: ClusterVersions, first_session: FirstSession, runtime: Runtime
+    ) -> None:
+        self._sessions = sessions
+        self._versions = versions
+        self._first_session = first_session
+        self._surveyor = versions.surveyor
+        self._manifests = versions.manifests
+        self._lock = runtime.lock()
+        self._first_manifest: RaftFuture[Any] | None = None
+        self._first_attempts: dict[bool, RaftFuture[Any]] = {}  # By whether the state was unprotected.
+        self._held: deque[Callable[[], None]] = deque()  # The commands that wait for ``_obstacle``.
+
+    def is_holding(self) -> bool:
+        """Return whether a new command must pass through ``hold`` before ``CommandRequirements.admit``."""
+        return bool(self._held) or self._obstacle() is not None
+
+    def hold(self, resume: Callable[[], None]) -> None:
+        """Call ``resume`` after the first attempt, any migration, and the commands that were held earlier."""
+        with self._lock:
+            self._held.append(resume)
+            if len(self._held) > 1:
+                return
+        self._release_held()
+
+    def _release_held(self, _: object = None) -> None:
+        while (obstacle := self._obstacle()) is None:  # A released command may start a migration.
+            try:
+                self._held[0]()  # It stays in the queue meanwhile, or a new command would overtake it.
+            except Exception:  # All later commands would wait forever.
+                _log.exception("failed to submit a command")
+            with self._lock:
+                self._held.popleft()
+                if not self._held:
+                    return
+        obstacle.add_done_callback(self._release_held)
+
+    def _obstacle(self) -> RaftFuture[Any] | None:
+        for running in (self._versions.migrations.running, self._first_session.running):
+            if running is not None:
+                return running
+        return self._first_attempt()
+
+    def _first_attempt(self) -> RaftFuture[Any] | None:
+        """Return this server's first attempt to raise the version of a new cluster or an unprotected state.
+
+        The first attempt to record a manifest follows it.
+        Commands wait until it is done, and are appended whatever its outcome. They do not wait for later
+        attempts, which would slow every command for as long as a member is old or down.
+        """
+        if self._first_manifest is None and self._manifests.is_enabled and self._manifests.current is None:
+            self._first_manifest = self._manifests.update()
+            self._first_manifest.add_done_callback(lambda done: done.exception())
+        if self._first_manifest is not None and not self._first_manifest.done():
+            return self._first_manifest
+        if self._versions.current >= MAX_VERSION:
+            return None
+        is_unprotected = self._versions.current < SAFE_DROPS <= expected_version(self._sessions)
+        attempt = self._first_attempts.get(is_unprotected)
+        if attempt is None and (is_unprotected or self._surveyor.is_new_cluster):
+            attempt = (
+                self._versions.require(Features(SAFE_DROPS))
+                if is_unprotected
+                else self._versions.raise_if_due()
+            )
+            self._first_attempts[is_unprotected] = attempt
+        return None if attempt is None or attempt.done() else attempt

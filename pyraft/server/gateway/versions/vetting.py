@@ -1,0 +1,122 @@
+"""Reject a new member that lacks an enabled feature, and a restore that needs a feature that a member lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ....errors import ConfigError, UnsupportedProtocolError
+from ....futures import RaftFuture
+from ....raft import Raft
+from ....runtime import Runtime
+from ....store import Sessions
+from ....store.dispatch import class_versions, is_store
+from ....store.internals import SessionsInternals
+from ..futures import chain
+from ..survey import (
+    PROBE_TIMEOUT,
+    Description,
+    Features,
+    describe_features,
+    find_lacking,
+    has_class,
+    supported_features,
+)
+from .enabling import ClusterVersions, check_caught_up
+
+
+class Vetting:
+    """The checks of new members and restores. ``add_if_supported`` is thread-safe and never blocks."""
+
+    def __init__(self, raft: Raft, sessions: Sessions, versions: ClusterVersions, runtime: Runtime) -> None:
+        self._raft = raft
+        self._sessions = sessions
+        self._versions = versions
+        self._runtime = runtime
+        self._surveyor = versions.surveyor
+        SessionsInternals(sessions).guard_restores(self._check_restore)
+
+    def _then(self, first: RaftFuture[Any], step: Callable[[RaftFuture[Any]], Any]) -> RaftFuture[Any]:
+        return chain(first, step, RaftFuture(self._runtime))
+
+    def add_if_supported(
+        self, addresses: Mapping[str, str], add: Callable[[], RaftFuture[Any]]
+    ) -> RaftFuture[Any]:
+        """Call ``add`` and return its outcome, unless a server in ``addresses`` is too old for the cluster.
+
+        A server that does not respond is added, because it may be started later.
+
+        Raises:
+            ConfigError: Through the future, if a server reports a version that is too low, or lacks the
+                cluster's state machine.
+        """
+        probed = self._surveyor.probe(addresses)
+
+        def catch_up_if_needed(_: object) -> RaftFuture[Any] | None:
+            # The cluster may have enabled anything that this server supports, in an entry not yet applied here.
+            supported = supported_features(describe_features(self._sessions))
+            lacking = find_lacking(supported, probed.result(), may_be_silent=addresses)
+            return self._raft.read_index(PROBE_TIMEOUT) if any(lacking) else None
+
+        def check_and_add(caught_up: RaftFuture[Any]) -> RaftFuture[Any]:
+            for id, about in probed.result().items():
+                if about is not None and (reason := self._why_unsuitable(addresses[id], about)):
+                    raise ConfigError(f"cannot add {id!r}: {reason}")
+            check_caught_up(caught_up)
+            return add()
+
+        return self._then(self._then(probed, catch_up_if_needed), check_and_add)
+
+    def _why_unsuitable(self, address: str, about: Description) -> str:
+        enabled = self._versions.enabled()
+        lacking = find_lacking(enabled, {address: about})
+        if lacking.cluster_version:
+            return (
+                f"the cluster version is {self._versions.current}, but the server at {address!r} supports only version "
+                f"{supported_features(about).cluster_version}. Upgrade pyraft on that server"
+            )
+        if is_store(self._sessions):
+            return ""
+        if about.get("is_store"):  # Comparing results misses this if the leader has applied no command yet.
+            return (
+                f"the cluster has its own state machine, but the server at {address!r} runs the key-value store. "
+                "Start it with the same fsm (pyraft serve --fsm)"
+            )
+        if lacking.class_version:
+            return (
+                f"the state has class version {enabled.class_version}, but the server at {address!r} runs "
+                f"version {supported_features(about).class_version}. Upgrade the application on that server"
+            )
+        if lacking.store:
+            return (
+                "the cluster has keys, locks and queues beside its state machine. Start the server at "
+                f"{address!r} with store=True (pyraft serve --store)"
+            )
+        return ""
+
+    def _check_restore(self, version: int, enables_store: bool) -> None:
+        """Reject a restore that changes a version or enables the store, if members would stop at it.
+
+        Only the loaded backup shows what it needs, so this runs on the FSM thread and blocks it for one survey.
+        A restore often follows a disaster, so members that are down do not prevent it while a quorum responds.
+
+        Raises:
+            UnsupportedProtocolError: If the restore is rejected. The message names the members.
+        """
+        surveyed, finished = self._surveyor.survey(), self._runtime.signal()
+        surveyed.add_done_callback(lambda _: finished.set())
+        if not finished.wait(2 * PROBE_TIMEOUT):
+            raise UnsupportedProtocolError("the members did not report their features in time; retry")
+        survey = surveyed.result()
+        may_be_silent = survey.descriptions if survey.has_quorum() else ()
+        lacking = find_lacking(Features(version, store=enables_store), survey.descriptions, may_be_silent)
+        if any(lacking):
+            store = " and keys, locks and queues beside the state machine" if enables_store else ""
+            raise UnsupportedProtocolError(
+                f"its state requires cluster version {version}{store}: {lacking.advice()}"
+            )
+        loaded = class_versions(self._sessions)[0]
+        if ids := [id for id, about in survey.descriptions.items() if about and not has_class(about, loaded)]:
+            raise UnsupportedProtocolError(
+                f"its state has class version {loaded}, which is missing on {', '.join(ids)}. Deploy that class there"
+            )
