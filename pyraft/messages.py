@@ -8,9 +8,9 @@ See Figures 2 and 13 of the Raft paper, and sections 9.6 (pre-vote) and 3.10 (Ti
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields, make_dataclass
-from typing import Any, ParamSpec, Self, TypeVar
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Self
 
 from .configuration import Configuration
 from .log import Log
@@ -135,40 +135,6 @@ class AppendEntriesResponse:
     promised_ms: int = 0
     awaits_commit: bool = False
     outcomes: bytes = b""
-
-
-_P = ParamSpec("_P")
-_M = TypeVar("_M")
-
-
-def _fast_constructor(message_type: Callable[_P, _M]) -> Callable[_P, _M]:
-    """Return a faster equivalent of calling ``message_type``, a frozen dataclass with slots.
-
-    A frozen dataclass calls ``object.__setattr__`` for each field. The equivalent fills a mutable class that has
-    the same slots, and then changes the object's class, so its result is an ordinary frozen message.
-    """
-    frozen: Any = message_type
-
-    def freeze(draft: object) -> None:
-        draft.__class__ = frozen
-
-    def freeze_request(draft: Any) -> None:
-        draft._cluster_id = b""  # Reading an empty slot raises and catches an exception.
-        draft.__class__ = frozen
-
-    return make_dataclass(
-        frozen.__name__,
-        [(each.name, each.type, field(default=each.default)) for each in fields(frozen)],
-        bases=frozen.__bases__,
-        namespace={"__post_init__": freeze_request if issubclass(frozen, _Request) else freeze},
-        repr=False,
-        eq=False,
-        slots=True,
-    )
-
-
-_new_append_request = _fast_constructor(AppendEntriesRequest)
-_new_append_response = _fast_constructor(AppendEntriesResponse)
 
 
 @dataclass(frozen=True, slots=True)

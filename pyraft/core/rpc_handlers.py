@@ -30,7 +30,6 @@ from ..messages import (
     RpcHeader,
     StandingRequest,
     StandingResponse,
-    _new_append_response,
 )
 from .context import NodeContext
 from .read_lease import (
@@ -375,7 +374,7 @@ def _append_reply(
     node: NodeContext, *, success: bool, no_retry_backoff: bool = False
 ) -> AppendEntriesResponse:
     state = node.state
-    return _new_append_response(
+    return AppendEntriesResponse(
         node.header,
         state.hard_state.term,
         state.log.last.index,

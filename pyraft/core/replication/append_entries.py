@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from ...errors import LogNotFoundError, RaftError, TransportError
 from ...log import Log
-from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader, _new_append_request
+from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from ...runtime.threads import Inbox, Runtime
 from ...transport.base import check_sender
 from ..rules.election import LogPosition
@@ -83,7 +83,7 @@ class RequestBuilder:
         # Cap the commit index at the last entry that this request verifies. A follower running another
         # implementation could otherwise commit stale entries of its own beyond that point.
         commit = min(commit, prev + len(logs))
-        request = _new_append_request(self._header, leadership.term, prev, prev_term, logs, commit, lineage)
+        request = AppendEntriesRequest(self._header, leadership.term, prev, prev_term, logs, commit, lineage)
         return self._reuse(request) if logs else request
 
     def build_staged(self, logs: Sequence[Log], before: LogPosition) -> AppendEntriesRequest:
@@ -94,7 +94,7 @@ class RequestBuilder:
             return latest
         commit = leadership.commit_index  # needs no cap, because ``logs`` are the end of the log
         lineage = self._entries.checksum.encode_at(before)
-        request = _new_append_request(
+        request = AppendEntriesRequest(
             self._header, leadership.term, before.index, before.term, logs, commit, lineage
         )
         leadership.latest_request = request

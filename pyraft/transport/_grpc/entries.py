@@ -21,13 +21,7 @@ from google.protobuf.message import DecodeError
 
 from ...errors import TransportError
 from ...log import Log, LogType, uvarint
-from ...messages import (
-    AppendEntriesRequest,
-    AppendEntriesResponse,
-    RpcHeader,
-    _new_append_request,
-    _new_append_response,
-)
+from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from .. import raft_transport_pb2 as pb
 
 _MIN_ENTRY_BYTES = 6
@@ -102,7 +96,7 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
                 f"unknown entry type {unknown}: the sender runs a newer version; upgrade this server"
             ) from unknown
         _keep_time(entries[-1], message.entries[-1])
-    return _new_append_request(
+    return AppendEntriesRequest(
         decode_header(message, message.leader),
         message.term,
         message.prev_log_entry,
@@ -175,7 +169,7 @@ def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
 
 def decode_append_entries_response(data: bytes) -> AppendEntriesResponse:
     message = parse(pb.AppendEntriesResponse, data)
-    return _new_append_response(
+    return AppendEntriesResponse(
         decode_header(message),
         message.term,
         message.last_log,

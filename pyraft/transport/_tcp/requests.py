@@ -24,7 +24,6 @@ from ...messages import (
     StandingRequest,
     TimeoutNowRequest,
     TimeoutNowResponse,
-    _new_append_request,
 )
 from .entries import pack_entries, raw_header
 from .reader import MalformedError, bytes_reader
@@ -114,7 +113,7 @@ _APPEND_VERSION, _APPEND_TERM = pack("ProtocolVersion"), pack("Term")
 
 
 def decode_append_entries(fields: Fields) -> AppendEntriesRequest:
-    return _new_append_request(
+    return AppendEntriesRequest(
         get_header(fields, b"Leader"),
         get_uint(fields, b"Term"),
         get_uint(fields, b"PrevLogEntry"),

@@ -20,7 +20,6 @@ from ...messages import (
     RequestPreVoteResponse,
     RequestVoteResponse,
     StandingResponse,
-    _new_append_response,
 )
 from .values import get_bool, get_bytes, get_header, get_uint, header_map, pack
 
@@ -66,10 +65,10 @@ _APPEND_EXTENSIONS = frozenset(
 def decode_append_response(fields: Fields) -> AppendEntriesResponse:
     is_accepted = fields.get(b"Success") is True and fields.get(b"NoRetryBackoff") is False
     if is_accepted and _APPEND_EXTENSIONS.isdisjoint(fields):  # Nearly every response takes this path.
-        return _new_append_response(
+        return AppendEntriesResponse(
             get_header(fields), get_uint(fields, b"Term"), get_uint(fields, b"LastLog"), True
         )
-    return _new_append_response(
+    return AppendEntriesResponse(
         get_header(fields),
         get_uint(fields, b"Term"),
         get_uint(fields, b"LastLog"),

@@ -2,7 +2,6 @@
 
 import dataclasses
 import itertools
-import pickle
 import random
 
 import msgpack
@@ -14,7 +13,7 @@ from pyraft.log import uvarint
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from pyraft.transport import raft_transport_pb2 as pb
 from pyraft.transport._grpc import entries as grpc_entries
-from pyraft.transport._tcp import requests, responses, values
+from pyraft.transport._tcp import requests, values
 from pyraft.transport._tcp.reader import bytes_reader
 from tests.unit.transport.fuzz import mutate
 
@@ -102,21 +101,6 @@ def test_tcp_requests_have_the_bytes_of_msgpack():
 
         assert requests.encode_append_entries(request) == expected
         assert requests.decode_append_entries(bytes_reader(expected).append_entries()) == request
-
-
-def test_decoded_messages_are_ordinary_frozen_messages():
-    request = requests.decode_append_entries({b"Term": 3, b"ProtocolVersion": 3})
-    response = responses.decode_append_response(
-        {b"ProtocolVersion": 3, b"Success": True, b"NoRetryBackoff": False}
-    )
-    for decoded, expected in (
-        (request, AppendEntriesRequest(RpcHeader(), 3, entries=[])),
-        (response, AppendEntriesResponse(RpcHeader(), 0, success=True)),
-    ):
-        assert type(decoded) is type(expected)
-        assert pickle.loads(pickle.dumps(decoded)) == expected  # noqa: S301
-        with pytest.raises(dataclasses.FrozenInstanceError):
-            decoded.term = 4
 
 
 def received(encoded):
