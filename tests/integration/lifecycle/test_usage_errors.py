@@ -11,6 +11,8 @@ import sys
 import pytest
 
 from pyraft import Config, ConfigError, LogNotFoundError, NotLeaderError, Raft, RaftState, WouldDeadlockError
+from pyraft.errors import CommandTooLargeError, NotStartedError
+from pyraft.raft import RaftInternals
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.certificates import make_tls
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
@@ -41,6 +43,36 @@ def open_alone(folder, **options):
 def test_argument_of_wrong_type_is_rejected(tmp_path, options, text):
     with pytest.raises(ConfigError, match=text):
         open_alone(tmp_path, **options)
+
+
+def test_apply_checks_the_command_then_the_server_then_the_timeout(tmp_path):
+    raft = open_alone(tmp_path)
+    size = raft.config.max_command_bytes
+    for command, error in (
+        ("x" * (size + 1), TypeError),
+        (bytes(size + 1), CommandTooLargeError),
+        (bytes(size), NotStartedError),
+    ):
+        with pytest.raises(error):
+            raft.apply(command, timeout="soon")
+    with raft, pytest.raises(ConfigError, match="soon"):
+        raft.apply(b"x", timeout="soon")
+
+
+@pytest.mark.parametrize("forward", [False, True])
+def test_size_limit_applies_to_a_command_that_the_guard_has_rewritten(tmp_path, forward):
+    def lengthen(data, extensions, timeout, forward, future, submit):
+        submit(data + b"x", timeout)
+
+    with open_alone(tmp_path, config=config(SINGLE_SERVER_TIMEOUT, max_command_bytes=1024)) as raft:
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        RaftInternals(raft).guard_proposals(lengthen)
+
+        with pytest.raises(CommandTooLargeError, match="is 1025 bytes"):
+            raft.apply(bytes(1024), forward=forward)
+        assert raft.apply(bytes(1023), forward=forward).result(WAIT_TIMEOUT) == 1
+        # The gateway's own commands bypass the guard.
+        assert RaftInternals(raft).apply(bytes(1024), b"").result(WAIT_TIMEOUT) == 2
 
 
 class Awaited(Recorder):
@@ -190,11 +222,26 @@ async def read(bare: Raft, subclass: Subclass, part: Any) -> tuple[list[Raft], l
     servers = [opened, built]
     return servers, [opened, built, bare, subclass]
 """
+# These correct programs would be rejected if a result had the return type of the state machine's ``apply``.
+USE_OF_APPLY = """
+from typing import cast
+class Register(FSM):
+    def apply(self, log: Any) -> int | None: return 1 if log.data == b"get" else None
+class Opaque(FSM):
+    def apply(self, log: Any) -> object: return 1
+class Total(FSM):
+    def apply(self, log: Any) -> int: return 1
+async def apply(register: Raft[Register], opaque: Raft[Opaque], total: Raft[Total]) -> int:
+    first: int = register.apply(b"get").result()
+    second: int = await opaque.apply(b"get")
+    wait([total.apply(b"add"), total.verify_leader()])
+    return first + second + cast(int, total.apply(b"add").result())
+"""
 
 
 @pytest.mark.slow
 def test_type_checker_knows_the_types_of_futures_and_of_the_fsm(tmp_path):
-    (tmp_path / "use.py").write_text(USE_OF_FUTURES + USE_OF_READ)
+    (tmp_path / "use.py").write_text(USE_OF_FUTURES + USE_OF_READ + USE_OF_APPLY)
     # In this process, mypy would change the garbage collector's settings for all later tests.
     command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "use.py"]
     # On PYTHONPATH, pyraft counts as an installed package, whose own errors mypy does not report.
