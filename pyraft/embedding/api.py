@@ -98,7 +98,7 @@ def embed(
             ``pyraft.server.Server``, each a class or function that is imported like ``fsm``. The member calls
             ``factory(location)`` at every start, and closes the result when it stops. The location of the
             transport is ``address``, which then need not be "host:port". That of a store is a path at which
-            it may create a file or directory: the argument's name in ``directory``.
+            it may create a file or directory: the argument's name in ``directory``. Every location is a ``str``.
 
     Raises:
         ConfigError: An argument is invalid, or the code cannot be loaded or does not fit the data.

@@ -54,6 +54,7 @@ def check_log_store(
     Args:
         open_store: A callable that opens the store in the given directory. The directory is empty on the
             first call, and is passed again after ``close()`` to reopen the store.
+            The argument is a ``Path``, whereas ``embed`` and the CLI pass a ``str`` and do not create the directory.
         directory: An existing, empty directory in which each contract creates a subdirectory.
         durable: Whether the store keeps its data after it is closed. If False, it is never reopened.
 

@@ -43,6 +43,7 @@ def check_snapshot_store(
     Args:
         open_store: A callable that opens the store in the given directory. The directory is empty on the
             first call, and is passed again without closing anything, to simulate a crash.
+            The argument is a ``Path``, whereas ``embed`` and the CLI pass a ``str`` and do not create the directory.
         directory: An existing, empty directory in which each contract creates a subdirectory. The checks write
             about 30 MB.
         durable: Whether the store keeps its data after the process exits. If False, it is never reopened.

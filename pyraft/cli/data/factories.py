@@ -23,7 +23,8 @@ def create_part(
     argument: str, name: str, factory: Callable[[str], Any], location: str, opened: ExitStack
 ) -> Any:
     """Return the store or transport that ``factory`` creates at ``location``. It is closed with ``opened``."""
-    with loading(argument, name, StorageError, TransportError):
+    hint = f". The factory was called with the str {location!r}"
+    with loading(argument, name, StorageError, TransportError, hint=hint):
         part = factory(location)
     if part is None:  # The server would silently use its default.
         raise ConfigError(f"{argument}={name!r} returned None: return what it creates")
@@ -33,22 +34,31 @@ def create_part(
 
 
 @contextmanager
-def loading(argument: str, name: str, *unchanged: type[Exception]) -> Iterator[None]:
+def loading(argument: str, name: str, *unchanged: type[Exception], hint: str = "") -> Iterator[None]:
     """Report an error in the application's code as a ConfigError, unless its class is one of ``unchanged``."""
     try:
         yield
     except unchanged:
         raise
     except (Exception, SystemExit) as error:
-        frames = [
-            frame for frame in traceback.extract_tb(error.__traceback__)[1:] if frame.name == "<module>"
-        ]
-        place = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
-        hint = ""
         if isinstance(error, NotAppliedError | ReadTimeoutError):
             hint = (
                 ". The module uses the client when it is imported; move the state machine to its own module"
             )
         raise ConfigError(
-            f"cannot load {argument}={name!r}: {type(error).__name__}: {error}{place}{hint}"
+            f"cannot load {argument}={name!r}: {type(error).__name__}: {error}{_place(error)}{hint}"
         ) from error
+
+
+def _place(error: BaseException) -> str:
+    """Return the line at which a module's import or a factory failed, or "" if none of their code ran."""
+    frames = [
+        (frame.f_code, line)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if (frame.f_globals.get("__package__") or "").partition(".")[0] not in ("pyraft", "importlib")
+    ]
+    if not frames:
+        return ""
+    imports = [(code, line) for code, line in frames if code.co_name == "<module>"]
+    code, line = imports[-1] if imports else frames[0]
+    return f" ({code.co_filename}, line {line})"

@@ -173,6 +173,24 @@ def test_factory_that_cannot_open_the_store_is_named(command, factory, code, tmp
     assert f"--log-store {factory} cannot open" in error
 
 
+def test_error_of_a_factory_shows_its_line_and_its_argument(tmp_path, capsys):
+    folder = stopped(tmp_path / "n1", LOG)
+    for factory in expects_a_path, fails_in_a_library:
+        error = pyraft(capsys, "check", folder, f"--log-store={__name__}:{factory.__name__}", code=2).err
+        assert f"({__file__}, line {factory.__code__.co_firstlineno + 1})" in error
+        assert f"called with the str '{folder / 'log_store'}'" in error
+    for never_runs in "absent:X", "os:absent", "os:getpid":
+        assert ", line " not in pyraft(capsys, "check", folder, "--log-store", never_runs, code=2).err
+
+
+def expects_a_path(path):
+    return SqliteLogStore(path / "log.db")
+
+
+def fails_in_a_library(path):
+    return json.loads(path)
+
+
 def corrupt_log(path):
     raise CorruptStoreError("unknown file header")
 
