@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
 from math import isfinite
+from textwrap import fill
 from typing import Any
 
 from .. import __version__
@@ -33,6 +34,29 @@ _EXIT_CODES_HELP = (
     "I/O error); 2 usage error; 3 not applied, safe to retry; 4 outcome unknown; 5 corruption or divergence "
     "found"
 )
+_STATUS_COLUMNS = {
+    "ID": "the member's ID",
+    "ROLE": "the member's role, such as leader or follower, or 'no answer' if it is unreachable",
+    "TERM": "the member's current term",
+    "LOG": "the index of the last entry in the member's log",
+    "BEHIND": "the number of entries in the longest log that the member has not applied yet",
+    "HEARD": "the time since the member last heard from a leader",
+    "WRITE": "the duration of the latest log write; high values indicate a slow disk",
+    "LATE": "how late the member woke up for its latest timer; high values indicate a shortage of CPU time, or a "
+    "thread that holds the GIL",
+    "CLASS": "the version of your Replicated or SqliteFSM class in the member's state and in its code, such as "
+    "1/2 before a migration; always 1/1 for other state machines",
+    "CLIENTS": "the address at which clients reach the member",
+    "MEMBERS": "the address at which the other members reach it",
+    "TOLERANCE": "in the leader's row, how many more voters may fail before the cluster loses its quorum",
+    "CLUSTER": "the cluster version, which decides which of pyraft's features are in effect, and the highest "
+    "version that the member supports, such as 1/5; the leader raises it automatically (see "
+    "docs/operations/upgrade.md)",
+    "PYTHON": "the member's version of Python",
+    "SQLITE": "the member's version of SQLite",
+    "PID": "the member's process ID",
+    "VERSION": "the member's version of pyraft",
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -367,7 +391,13 @@ def _add_status(add: _Add) -> None:
         "members:status",
         "show the state of each member; exit with 1 if the cluster cannot accept writes or a member is "
         "stalled, or 5 if members have diverged",
+        formatter_class=argparse.RawDescriptionHelpFormatter,  # The default would join the list's lines.
     )
+    columns = [
+        fill(f"  {name:11}{text}", subsequent_indent=" " * 13) for name, text in _STATUS_COLUMNS.items()
+    ]
+    status.description = fill(status.description or "")
+    status.epilog = "\n".join(["columns (- means not reported):", *columns, "", fill(_EXIT_CODES_HELP)])
     status.add_argument(
         "--strict",
         action="store_true",
@@ -715,7 +745,7 @@ def _add_offline(commands: Any) -> None:
                 type=_factory,
                 metavar="MODULE:FACTORY",
                 help=f"class or function that opens the server's custom {kind} store; it is called with the "
-                f"path DIR/{kind}_store",
+                f"path DIR/{kind}_store as a str, not a Path",
             )
     log._option_string_actions["--snapshot-store"].help = "ignored, because this command reads no snapshots"
     # This abbreviation predates --log-store.

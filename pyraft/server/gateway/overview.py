@@ -27,6 +27,7 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, Store
 from ...store.codec import unpack
+from ...store.domain.machine import is_machine
 from ...store.semaphores import QueueSize
 from .health import assess, migration_warnings
 from .proposals import describe_request
@@ -230,14 +231,19 @@ class Overview:
             "member": any(member["id"] == self._id for member in members),
             **health.as_dict(),
             "warnings": migration_warnings(members),
-            "class_version": None
-            if local["is_store"]
-            else summarize_versions(m for m in members if m["answers"])["class_version"],
+            "class_version": self._class_version(members),
             "leaders": history[:_MAX_LIST_ITEMS],
             "members": members,
             "work": throughput.get(health.leader or ""),
             **self._state(),
         }
+
+    def _class_version(self, members: list[dict[str, Any]]) -> int | None:
+        """Return the class version of the state, or None if this kind of state machine has no versions."""
+        fsm = self._gateway.fsm
+        if not is_machine(fsm.fsm if isinstance(fsm, Sessions) else fsm):
+            return None
+        return summarize_versions(member for member in members if member["answers"])["class_version"]
 
     def _state(self) -> dict[str, Any]:
         """Return the sessions, keys, locks and queues in the local state machine, if it has them."""

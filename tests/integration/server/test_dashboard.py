@@ -181,6 +181,14 @@ def test_overview_requires_a_token_but_the_static_page_does_not(protected):
     assert send_http(protected, "HEAD", "/v1/overview", Authorization="Bearer secret").status == 405
 
 
+def test_help_of_status_explains_every_column(protected, capsys):
+    main(["status", "--servers", protected.clients, "--token", "secret"])
+    columns = capsys.readouterr().out.splitlines()[0].split()
+    with pytest.raises(SystemExit):
+        main(["status", "--help"])
+    assert re.findall(r"^  ([A-Z]+)  +\w", capsys.readouterr().out, re.M) == columns
+
+
 def test_dashboard_is_one_file_without_external_resources(servers):
     page = send_http(servers[0], "GET", "/")
     text = page.body.decode()
@@ -351,6 +359,15 @@ def test_overview_shows_the_version_the_addresses_the_tolerance_and_labelled_cha
     assert browser.texts(".chart h2") == ["Throughput", "Commit latency", "Replication lag"]
     for text, unit in zip(browser.texts(".chart"), ("per second", "milliseconds", "entries"), strict=True):
         assert re.search(rf"{unit}.*\s+[\d,]+\n[\d,]+\n0\n60 s ago\n30 s ago\nnow", text)
+
+
+@pytest.mark.parametrize("store, tabs", [(False, ["Overview"]), (True, ["Overview", "Keys"])])
+def test_plain_state_machine_has_no_class_version_and_keys_only_with_a_store(tmp_path, browser, store, tabs):
+    with running(tmp_path, 1, fsm=Recorder(), store=store) as (server,):
+        browser.open(f"http://{server.clients}/")
+        browser.wait_for("n1 is the leader")
+        assert browser.texts("nav a") == tabs
+        assert "Class version" not in browser.texts("#figures dt")
 
 
 def test_queue_table_does_not_count_delayed_items_as_ready(tmp_path, browser):
