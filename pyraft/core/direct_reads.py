@@ -4,7 +4,27 @@ The thread that submits a read sends the round's heartbeat on a pipeline, to jus
 The transport thread that receives the last response completes the reads and starts the next round.
 
 A direct round can only confirm. In any other case, its reads fall back to the regular rounds of
-``leader/read_index.py``, which also handle every error. docs/design/replication.md explains why this is safe.
+``leader/read_index.py``, which also handle every error. docs/design/replication.md has the safety argument,
+which relies on these rules:
+
+- No response predates a read. A round's reads are fixed before it is sent. A pipeline has at most one request in
+  flight, and is not used again until the response arrives.
+- No round starts before the first commit of the term, because the commit index may be stale until then.
+- Another leader may exist, for example after a transfer. Only responses in the leader's term count, and the
+  leader checks its own term and role after the last one.
+- A round needs a committed configuration in which the leader votes, and the same configuration when it ends.
+- A response with another server ID or from a foreign log does not count. A peer with an empty disk gets the same
+  heartbeat as in a regular round, and counts in the same way.
+- No round starts or succeeds during a user restore. A read completes directly only if its index is applied, no
+  restore is staged, and none has moved the state past that index. Otherwise the FSM thread completes it.
+
+These rules keep a round from holding up a thread:
+
+- The caller never blocks, because the peer's heartbeat thread opens and probes a pipeline before a read uses it.
+- The transport thread only wakes waiters. Read functions and futures with callbacks go to the FSM thread.
+- If a read is confirmed inside the call that submits it, as on a single voter, the FSM thread completes it.
+  A loop of reads would otherwise never yield.
+- If a peer is silent, the read thread moves the reads to a regular round. Later rounds prefer other peers.
 
 Source: dissertation §6.4.
 """

@@ -9,6 +9,10 @@ The leader runs four steps on a ``verify-<n>`` thread:
 4. It sends the verdict to the members that it compared.
 
 Tokens are kept only in memory, so a marker that is replayed after a restart is an ordinary barrier.
+
+Every compared member receives the verdict and remembers the index at which it last agreed, so both survive a
+change of leader. While ``Sessions`` has no state of its own, a member also reports the digest of the inner state
+machine, so that members with and without the wrapper are compared during a move to ``Server``.
 """
 
 from __future__ import annotations

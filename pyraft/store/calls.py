@@ -7,6 +7,9 @@ A *typed* call is ``[1, name + TYPED, [version, compatible_with, arguments]]``, 
 caller's class, and with the arguments and the result in the encoding of ``domain/values.py``.
 To a release without typed calls, it is an unknown command: its leader rejects
 the call, and a member that finds it in the log stops instead of diverging.
+
+A query is marked by encoding the leading 1 in two bytes instead of one. Every server rejects a query that
+appears in the log.
 """
 
 from __future__ import annotations

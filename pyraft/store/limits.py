@@ -2,6 +2,8 @@
 
 The limits apply when a request is admitted, never when an entry is applied. An entry that is in the log must have
 the same effect on every member, including members of a version that has no limits.
+
+The leader also checks forwarded commands, because followers of release 0.2 do not.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ letter. A queue has no stored settings: the limit on attempts belongs to an item
 
 From cluster version 4 on, a consumer can replace the backoff with a delay of its own. It also sends a receipt for an
 item that it had to wait for. A consumer may die while it waits, so a delivery without a receipt is not an attempt.
+A closed connection would prove less: a live consumer's can break, and a lost machine's stays open.
 """
 
 from __future__ import annotations

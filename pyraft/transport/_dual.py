@@ -7,6 +7,8 @@ caller's certificate.
 
 No request is sent before the greeting arrives. A caller that does not get one can therefore send its request
 over gRPC without the risk of delivering it twice.
+
+A TLS error also causes that fallback, so that gRPC accepts or rejects the certificate and reports the error.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A base class for transports that only move bytes."""
+"""A base class for transports that only move bytes.
+
+A pipeline has one frame in flight, with the requests that were queued during the previous round trip. The
+receiver therefore needs no state to keep them in order. Snapshot chunks are numbered, so the sender can repeat
+one whose request failed.
+"""
 
 from __future__ import annotations
 

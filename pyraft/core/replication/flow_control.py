@@ -3,6 +3,10 @@
 ``SendWindow`` limits the requests in flight and adapts the response timeout. ``CatchUpThrottle`` keeps a
 lagging peer from slowing down new commands. ``SendToken`` determines whether the replicator thread or the
 main thread may use the pipeline; only its holder may access the window.
+
+Two alternatives were rejected. Sending small batches to a quorum first raises the p99 latency when a follower
+stalls. Combining throttled reads into larger requests does not help, because the follower processes each request
+in one burst and may share CPU cores with the leader.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ disputes to every member, and each member responds with its digest of the disput
 
 Each member reports its own digests and stores the disputes, so a report survives restarts and leader
 changes, and ends when the member has been rebuilt or its state is verified. See docs/design/state-machines.md.
+
+The leader keeps no cursor, so a peer that restarts and replays its log is compared again.
 """
 
 from __future__ import annotations

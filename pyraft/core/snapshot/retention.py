@@ -2,6 +2,9 @@
 
 Checkpoints are cheap and frequent, whereas a transfer may take minutes. If the leader compacted its log in the
 meantime, the peer would need another snapshot as soon as it had installed the first.
+
+Nothing is kept for a peer that stays silent. A new leader knows nothing of a transfer, and may have to send
+another snapshot.
 """
 
 from __future__ import annotations

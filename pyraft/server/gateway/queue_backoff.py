@@ -6,6 +6,8 @@ whichever term it was started in, and an election does not restart it.
 
 A member that restarts loses its timers. The leader therefore also reports the passing time through the log while
 any item has a delay, and a member starts each timer with only the time that is left according to the reports.
+
+Each report names the previous one, so no period counts twice.
 """
 
 from __future__ import annotations

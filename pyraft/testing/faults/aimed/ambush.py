@@ -1,4 +1,9 @@
-"""Faults that are triggered by the messages and disk writes of a request."""
+"""Faults that are triggered by the messages and disk writes of a request.
+
+An ambush starts an election, a snapshot transfer or an operation of ``Raft``, and strikes when a certain kind of
+message is sent, received, stored or answered. Each seed uses only a few kinds of requests and faults, so that it
+tries many combinations of those.
+"""
 
 from __future__ import annotations
 
