@@ -1,6 +1,6 @@
-"""Regression tests for known hashicorp/raft defects in futures, reads, leadership transfer and shutdown.
+"""Edge cases in futures, reads, leadership transfer and shutdown.
 
-Each test name starts with the defect's ID in README.md.
+Each test name contains the label of its row in README.md.
 """
 
 import pytest

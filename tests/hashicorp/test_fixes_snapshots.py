@@ -1,6 +1,6 @@
-"""Regression tests for known hashicorp/raft defects in snapshots and restarts.
+"""Edge cases in snapshots and restarts.
 
-Each test name starts with the defect's ID in README.md.
+Each test name contains the label of its row in README.md.
 """
 
 import io
