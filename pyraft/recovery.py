@@ -79,7 +79,14 @@ def recover_cluster(
 
     A state machine that cannot interpret the log is refused: one of another kind than the server ran, one without
     the server's ``Sessions`` or store, or one whose outcomes differ from those that the server recorded. If there
-    is only a doubt, such as some invalid commands, the log is kept as it is for an ``OnDiskFSM``.
+    is only a doubt, such as some invalid commands, the function keeps the log and writes no snapshot.
+
+    Two plain ``FSM`` classes can be told apart only by their recorded outcomes. Only ``Raft.open`` and ``Server``
+    keep that record, and a power failure can lose it, so copy the directory first.
+
+    If replaying the log or writing the snapshot fails, at most the term has changed. The log is also left alone
+    if an older snapshot would take precedence at startup; the error names that snapshot. Fix the cause and
+    recover again. It is also safe to repeat an interrupted recovery.
 
     Args:
         config: The server's settings. ``local_id`` must be a voter in ``configuration``.

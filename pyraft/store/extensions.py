@@ -2,6 +2,22 @@
 
 The encoding is the marker ``pyraft`` followed by the msgpack array ``[1, kind, ...]``. Extensions without the
 marker belong to the application.
+
+You need this module only to use ``Sessions`` with a client protocol of your own. Submit each entry with
+``Raft.apply_log``, and decode its result with ``pyraft.store.read_answer``.
+
+- ``Log(extensions=open_session(ttl))`` opens a session, and its result is the session's ID.
+- ``Log(data=command, extensions=do(session, number, answered_below))`` applies a command once. Commands are
+  applied in the order of their numbers. One that arrives early is rejected with ``NotAppliedError``; resend it
+  after its predecessors.
+- A session caches at most 1,024 results and about 1 MiB.
+- The leader's application must expire idle sessions with ``end_session(session, term)``. ``Sessions.open`` lists
+  their TTLs.
+- After a restore, ``session_ended`` is called for the backup's sessions only after their TTL.
+
+You can add ``Sessions`` to an existing cluster, but every member must have it before the first session opens.
+Entries without these extensions and older snapshots still work, and a state with no open sessions is stored
+in your state machine's own format.
 """
 
 from __future__ import annotations

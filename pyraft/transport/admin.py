@@ -5,7 +5,12 @@ times, to wait for the result, and ``Forget`` to release it. Clients that never 
 memory: only the outcome of a finished operation is kept, and the oldest finished operations are evicted.
 
 The RPCs run on the transport's workers. Their concurrency is limited so that Raft's own RPCs always find a
-free worker.
+free worker. Further calls, including ``Await``, fail with RESOURCE_EXHAUSTED.
+
+``Await`` returns the error text and the log index, but never the result of ``FSM.apply``. A command is rejected
+immediately if the proposal queue is full, and other changes use the call's deadline as their timeout.
+``Shutdown`` responds before the server stops, because stopping closes the connection. Clients find the leader
+through the health service in ``leader_health.py``.
 """
 
 from __future__ import annotations
