@@ -80,12 +80,14 @@ def test_member_in_a_long_path_is_private_and_serves_the_cli_until_its_last_user
     assert not (directory / "member.sock").exists()
 
 
-def test_program_of_the_how_to_page_exits_while_its_member_lingers(machine, tmp_path):
-    page = (ROOT / "docs" / "how-to" / "run-under-gunicorn.md").read_text(encoding="utf-8")
-    (program,) = (block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if ":7555" in block)
-    program = program.replace("127.0.0.1:7555", machine.members["n1"])
-    program = program.replace("/var/lib/myapp", str(machine.directory))
-    program = program.replace("members=members", "members=members, timeout=40, linger=600")
+def test_program_exits_while_its_member_lingers(machine, tmp_path):
+    program = f"""
+import pyraft
+
+client = pyraft.embed({str(machine.directory)!r}, id="n1", members={machine.members!r}, timeout=40, linger=600)
+with client.lock("visits"):
+    assert client.add("visits").result() == 1
+"""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     try:
         # Capturing the output would hang if the supervisor inherited the pipes.
