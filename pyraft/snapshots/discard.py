@@ -12,7 +12,11 @@ from .base import SnapshotMeta, SnapshotSink, SnapshotStore
 
 
 class DiscardSnapshotStore(SnapshotStore):
-    """A snapshot store that accepts snapshots and discards them."""
+    """A snapshot store that accepts snapshots and discards them.
+
+    The log is then never compacted, and each restart replays all of it. Do not use this store with an
+    ``OnDiskFSM``, whose log is compacted anyway.
+    """
 
     def create(
         self,

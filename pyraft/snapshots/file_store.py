@@ -77,6 +77,9 @@ class FileSnapshotStore(SnapshotStore):
     another process is still writing. The store has no lock of its own, so first open the ``LMDBStore`` in the
     same directory, which locks out other processes.
 
+    Snapshots are in hashicorp/raft's format under ``path/snapshots``. The store adds a checksum, ``MetaCRC``, to
+    ``meta.json``. Go ignores that key; delete it if you edit the file by hand.
+
     The store is thread-safe. A forked child can read from it but not write to it.
     """
 
