@@ -182,6 +182,13 @@ class Config:
 
     The delay doubles, up to 64 times this value, after each transfer to this server that fails or does not
     last. A transfer that is requested on this server suspends the priorities for 30 times this value.
+
+    A restart, a lost connection or falling behind starts the delay again. The doubling is reset when the
+    server restarts, or has led for 30 times this value.
+
+    After a transfer to a named server, the suspension also ends with the next election. After a transfer
+    without a target, as in ``Server.stop()``, it applies only to the former leader, and ends if that server
+    restarts. A leader that has given way does not ask for leadership for 60 election timeouts.
     """
 
     shutdown_grace: DurationField = DurationField(10.0)

@@ -50,7 +50,8 @@ class FSM(ABC):
     To take part in state verification, define the optional method ``digest(self)``. It runs on the FSM thread
     and must not change the state. It returns a hash of the state as bytes, or a function without arguments
     that computes those bytes later, on another thread, from a copy of the state. Equal states must have equal
-    digests on every server, whether or not they were restored from a snapshot.
+    digests on every server, whether or not they were restored from a snapshot. A ``digest`` that is not a
+    method, needs arguments, or is annotated to return a type such as ``str`` or ``None`` is ignored.
 
     A returned function must hash the state as of the ``digest`` call, and the digest must change when the state
     does. The instance is created on another thread than the one that uses it, and must share no mutable state

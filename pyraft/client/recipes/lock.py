@@ -88,6 +88,9 @@ class Lock:
         This call does not block: wait for the ``Hold`` with ``result()`` or ``await``. Dropping the future
         withdraws the request. For the interface of ``threading.Lock``, see ``blocking``.
 
+        After the timeout, the client can take two more seconds to tell a busy lock from an unavailable
+        cluster.
+
         Args:
             timeout: Seconds to wait in the queue. Defaults to the lock's own timeout.
 

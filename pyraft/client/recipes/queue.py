@@ -121,6 +121,15 @@ class Queue:
 
     Each item is granted to one consumer at a time, and stays in the queue until a consumer acknowledges it.
     Delays, limits, ``purge`` and the changes to dead letters require cluster version 3, and ``backoff`` version 4.
+
+    A consumer that crashes while it receives or processes an item uses up an attempt when its session
+    expires, and its ``backoff`` applies. ``Job.requeue`` uses up an attempt even with a delay. A ``take``
+    that times out, is canceled, or is waiting when its consumer closes or crashes uses up none. An item that
+    is granted to a dead consumer moves on when that consumer's session expires. Dead letters stay until they
+    are requeued or purged.
+
+    A delayed item is typically less than half a second late. Elections do not restart the delay. If the
+    leader has restarted since the ``put``, the downtime and up to about 20 seconds may not count.
     """
 
     def __init__(
