@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.released.http_keys import collect
+from tests.support.releases import releases_since
 
 RELEASES = [
     json.loads((Path(__file__).parent / f"http-{commit}.json").read_text())
-    for commit in ("3a9a34c", "f95b1a6c", "25136759", "f52ef072")
+    for commit in releases_since("3a9a34c")
 ]
 
 

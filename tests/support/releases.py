@@ -1,4 +1,4 @@
-"""The source code of released versions."""
+"""The commits and the source code of released versions."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import compileall
 import functools
 import io
 import os
+import re
 import shutil
 import subprocess
 import tarfile
@@ -17,6 +18,13 @@ import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.project import PROJECT
+
+
+def releases_since(commit):
+    """Return ``commit`` and the commits of all later releases, from the headings of the changelog."""
+    changelog = (PROJECT / "CHANGELOG.md").read_text(encoding="utf-8")
+    oldest_first = re.findall(r"^## .* - `(\w+)`$", changelog, re.MULTILINE)[::-1]
+    return oldest_first[oldest_first.index(commit) :]
 
 
 @functools.cache
