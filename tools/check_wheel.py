@@ -22,18 +22,10 @@ PROJECT = Path(__file__).resolve().parent.parent
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="pyraft-wheel-") as folder:
         scratch = Path(folder)
-        # The wheel is built from the source distribution, which verifies that too. No build isolation is
-        # needed, because the dev extra provides the build dependencies.
-        step("build")
-        run([sys.executable, "-m", "build", "--no-isolation", "--outdir", scratch, PROJECT], quiet=True)
-        (wheel,) = scratch.glob("*.whl")
-        check_contents(wheel)
+        _, wheel = build(scratch)
 
         step(f"install {wheel.name} into a clean environment")
-        run([sys.executable, "-m", "venv", "--without-pip", scratch / "clean"])
-        python = scratch / "clean" / "bin" / "python"
-        pip = [sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check"]
-        run([*pip, "install", "-q", "--no-compile", wheel])  # most modules are never imported here
+        python = install(wheel, scratch / "clean")
 
         step("run the smoke test outside the project")
         elsewhere = scratch / "elsewhere"
@@ -44,6 +36,27 @@ def main() -> None:
         step("type-check the smoke test against the installed package")
         options = ["--strict", "--cache-dir", os.devnull, "--python-executable", python]
         run([sys.executable, "-m", "mypy", *options, program.name], cwd=elsewhere)
+
+
+def build(folder: Path) -> tuple[Path, Path]:
+    """Build the sdist and the wheel in ``folder``, and return their paths."""
+    # The wheel is built from the source distribution, which verifies that too. No build isolation is
+    # needed, because the dev extra provides the build dependencies.
+    step("build")
+    run([sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, PROJECT], quiet=True)
+    (sdist,) = folder.glob("*.tar.gz")
+    (wheel,) = folder.glob("*.whl")
+    check_contents(wheel)
+    return sdist, wheel
+
+
+def install(requirement: str | Path, venv: Path) -> Path:
+    """Install ``requirement`` into a new environment, and return that environment's interpreter."""
+    run([sys.executable, "-m", "venv", "--without-pip", venv])
+    python = venv / "bin" / "python"
+    pip = [sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check"]
+    run([*pip, "install", "-q", "--no-compile", requirement])  # most modules are never imported here
+    return python
 
 
 def check_contents(wheel: Path) -> None:
@@ -61,7 +74,7 @@ def check_contents(wheel: Path) -> None:
 
 
 def step(what: str) -> None:
-    print(f"wheel: {what}", flush=True)
+    print(f"package: {what}", flush=True)
 
 
 def run(command: list[str | Path], *, cwd: Path | None = None, quiet: bool = False) -> None:
@@ -79,7 +92,7 @@ def run(command: list[str | Path], *, cwd: Path | None = None, quiet: bool = Fal
     if done.returncode != 0:
         if quiet:
             print(done.stdout)
-        sys.exit(f"wheel: failed with exit code {done.returncode}: {' '.join(map(str, command))}")
+        sys.exit(f"package: failed with exit code {done.returncode}: {' '.join(map(str, command))}")
 
 
 if __name__ == "__main__":
