@@ -1,4 +1,4 @@
-# Build from the project root: docker build -t pyraft:0.4.0 -f examples/deploy/Dockerfile .
+# Build from the project root: docker build -t pyraft:local -f examples/deploy/Dockerfile .
 FROM python:3.13-slim AS build
 COPY pyproject.toml setup.cfg README.md LICENSE /src/
 COPY pyraft /src/pyraft

@@ -83,7 +83,7 @@ spec:
             matchLabels: {app: pyraft}
       containers:
         - name: pyraft
-          image: pyraft:0.6.0
+          image: pyraft:local
           command: [sh, -c]
           args:
             - |

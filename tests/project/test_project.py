@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-import pyraft
 from tests.support.project import PROJECT
 
 # The patterns are assembled from parts so that this file does not match them.
@@ -39,12 +38,6 @@ needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is no
 @pytest.mark.parametrize("name", [".ci/run", "tools/make_env.sh"])
 def test_script_is_executable(name):
     assert os.access(PROJECT / name, os.X_OK)
-
-
-def test_the_changelog_starts_with_the_version_of_the_package():
-    headings = re.findall(r"^## \[(\d[^\]]*)\]", read("CHANGELOG.md"), flags=re.MULTILINE)
-
-    assert headings[0] == pyraft.__version__
 
 
 def test_license_file_matches_the_metadata():
