@@ -117,7 +117,6 @@ class CommandForwarder(Forwarder[Command]):
         request, node = self._unanswered, self._node
         if (
             request is not None
-            and request.offered is None
             and request.batch.term < node.state.hard_state.term
             and (self._must_query or node.runtime.now() >= request.sent_at + node.config.election_timeout)
         ):

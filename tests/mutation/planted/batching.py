@@ -275,12 +275,6 @@ GROUP_COMMIT = Suite(
             "request.sent_at + _MAX_GATHER_SECONDS",
             "inf",
         ),
-        (
-            "group-own-request-is-abandoned",
-            "core/forwarding/commands.py",
-            "            and request.offered is None\n",
-            "",
-        ),
         ("group-follower-sends-early", "core/forwarding/commands.py", "self._gather_after(request)", "pass"),
         (
             "group-follower-assumes-equal-disks",

@@ -372,7 +372,7 @@ def test_command_that_joins_the_leaders_own_request_after_it_was_taken_is_sent_a
         assert script.finish() == [b"a", b"b"]
 
 
-def test_leader_awaits_its_own_response_although_its_term_has_ended():
+def test_leaders_own_request_that_outlasts_its_term_goes_to_the_next_leader():
     with WriteScript(timeout=1, max_uncommitted_entries=1) as (script, n1, n2, _):
         script.scheduler.hold("busy", lambda task: task.name == "pyraft-n1-fsm")
         script.write(n1, b"a")

@@ -137,9 +137,10 @@ def test_neither_kind_starves_the_other_and_batches_keep_their_limits(flood, lon
         def submit(kind):
             return (n2 if kind == "forwarded" else n1).raft.apply(bytes(size), forward=kind != "local")
 
-        flooding = [submit(flood) for _ in range(24)]
+        flooding = [submit(flood) for _ in range(40)]
         script.run(1.5 * SYNC)
-        submit(lone).result(6 * SYNC)
+        for future in [submit(lone) for _ in range(3)]:
+            future.result(6 * SYNC)
 
         assert not flooding[-1].done()
         for batch in batches:
