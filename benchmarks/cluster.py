@@ -193,9 +193,9 @@ class Cluster:
             time.sleep(0.02)
         raise RuntimeError("the servers did not agree on a leader within 30 s")
 
-    def run(self, leader: Server, timeout: float = REQUEST_TIMEOUT, **workload_args: Any) -> dict[str, float]:
-        """Run a workload on the leader, add its commands to ``submitted``, and return its metrics."""
-        metrics: dict[str, float] = leader.call("run", timeout, **workload_args)
+    def run(self, caller: Server, timeout: float = REQUEST_TIMEOUT, **workload_args: Any) -> dict[str, float]:
+        """Run a workload on ``caller``, add its commands to ``submitted``, and return its metrics."""
+        metrics: dict[str, float] = caller.call("run", timeout, **workload_args)
         if workload_args.get("operation", "apply") == "apply":
             self.submitted += int(metrics["submitted"])
         return metrics

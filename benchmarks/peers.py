@@ -39,6 +39,12 @@ def _binary_path(name: str, folder: str) -> Path:
     return HOME / f"{name}-{digest.hexdigest()[:12]}"
 
 
+def slow_sync_library() -> Path:
+    """Return the path of the compiled slow_sync.c, which may not exist yet."""
+    digest = hashlib.sha256((HERE / "slow_sync.c").read_bytes())
+    return HOME / f"slow-sync-{digest.hexdigest()[:12]}.so"
+
+
 def pysyncobj_python() -> Path:
     """Return the interpreter of PySyncObj's virtual environment, which may not exist yet."""
     return HOME / f"pysyncobj-{PYSYNCOBJ_VERSION}" / "bin" / "python"
@@ -50,6 +56,8 @@ def is_available(library: str) -> bool:
         return go_binary().is_file()
     if library == "etcd":
         return etcd_binary().is_file()
+    if library == "slow-sync":
+        return slow_sync_library().is_file()
     return library != "pysyncobj" or pysyncobj_python().is_file()
 
 
@@ -66,6 +74,8 @@ def provide(library: str) -> None:
         _build_go(go_binary(), "go")
     elif library == "etcd":
         _build_go(etcd_binary(), "go_stores")
+    elif library == "slow-sync":
+        _build_slow_sync()
     else:
         _install_pysyncobj()
 
@@ -80,7 +90,7 @@ def versions(library: str) -> dict[str, str]:
     if library == "etcd":
         done = subprocess.run([str(etcd_binary()), "versions"], capture_output=True, text=True, check=True)
         return dict(json.loads(done.stdout))
-    return {"pysyncobj": PYSYNCOBJ_VERSION}
+    return {"pysyncobj": PYSYNCOBJ_VERSION} if library == "pysyncobj" else {}
 
 
 def _build_go(binary: Path, folder: str) -> None:
@@ -93,6 +103,17 @@ def _build_go(binary: Path, folder: str) -> None:
     temporary = binary.with_suffix(".new")
     _run([go, "build", "-o", str(temporary), "."], HERE / folder, "failed to build the Go peer")
     temporary.replace(binary)
+
+
+def can_delay_syncs() -> bool:
+    return sys.platform == "linux" and shutil.which("cc") is not None
+
+
+def _build_slow_sync() -> None:
+    temporary = slow_sync_library().with_suffix(".new")
+    command = ["cc", "-O2", "-shared", "-fPIC", "-o", str(temporary), "slow_sync.c", "-ldl"]
+    _run(command, HERE, "failed to build slow_sync.c")
+    temporary.replace(slow_sync_library())
 
 
 def _install_pysyncobj() -> None:

@@ -33,6 +33,7 @@ class Case:
     figure: str = "per_second"
     """The metric to show. Higher is better for ``per_second``; the others are times, where lower is better."""
     libraries: tuple[str, ...] = ("pyraft", "hashicorp", "pysyncobj")
+    on_follower: bool = False
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,8 @@ class Group:
     warm_up: float = 0.4
     config: dict[str, Any] = field(default_factory=dict)
     options: dict[str, Any] = field(default_factory=dict)
+    takes_turns: bool = False
+    """Whether the clusters keep running, and alternate after each case (see turns.py)."""
 
     def digest(self) -> str:
         """Return a digest of the settings that affect what a session measures."""
@@ -70,6 +73,33 @@ def outstanding(window: int) -> Case:
 def tasks(number: int) -> Case:
     title = f"{number:,} asyncio tasks"
     return Case(f"tasks-{number}", title, "tasks", {"clients": number}, libraries=("pyraft",))
+
+
+def arrivals(rate: int) -> Case:
+    title = f"{rate:,} arrivals per second, p50"
+    return Case(f"arrivals-{rate}", title, "arrivals", {"rate": rate}, "p50_us", ("pyraft", "hashicorp"))
+
+
+def forwarded(*cases: Case) -> list[Case]:
+    """Return each case with ``forward=True``, on the leader and on a follower."""
+    return [
+        replace(
+            case,
+            name=f"{role}-{case.name}",
+            title=f"forwarded by the {role}: {case.title}",
+            arguments={**case.arguments, "forward": True},
+            libraries=("pyraft",),
+            on_follower=role == "follower",
+        )
+        for case in cases
+        for role in ("leader", "follower")
+    ]
+
+
+def delayed(group: Group, milliseconds: float, **changes: Any) -> Group:
+    """Return ``group`` with a delay added to each sync of each subject."""
+    subjects = [replace(subject, sync_delay_ms=milliseconds) for subject in group.subjects]
+    return replace(group, name=f"{group.name}-{milliseconds:g}ms", subjects=subjects, **changes)
 
 
 ONE = Case("one", "one at a time, p50", "clients", {"clients": 1}, "p50_us")
@@ -220,21 +250,37 @@ def mixed() -> list[Group]:
 
 
 def published() -> list[Group]:
-    """Return the plan behind the library's figures in docs/reference/performance.md (ten minutes)."""
-    both = [PYRAFT_GRPC, PYRAFT_TCP]
-    wal, *other_go = (
+    """Return the plan behind the documentation's comparison with hashicorp/raft (ten minutes)."""
+    boltdb, wal, wal_grpc, cached = (
         SUBJECTS_BY_NAME[f"hashicorp-{name}-tuned"]
-        for name in ("wal-tcp", "wal-grpc", "wal-cached-tcp", "boltdb-tcp")
+        for name in ("boltdb-tcp", "wal-tcp", "wal-grpc", "wal-cached-tcp")
     )
-    load = [ONE, clients(64), clients(256), tasks(1024), *PEAK]
+    in_readme = [PYRAFT_GRPC, PYRAFT_TCP, boltdb, wal]
+    short_turns = {"seconds": 0.5, "warm_up": 0.1, "takes_turns": True}
+    load = Group("load", [*in_readme, wal_grpc, cached], 9, [ONE, clients(64), *PEAK], **short_turns)
+    rates = [arrivals(rate) for rate in (300, 1000, 3000, 10_000)]
+    random = Group("arrivals", [PYRAFT_GRPC, wal_grpc], 9, rates, **short_turns)
+    return [
+        load,
+        delayed(load, 2),
+        random,
+        delayed(random, 2),
+        delayed(random, 8, cases=[arrivals(1000)], seconds=1.0, warm_up=0.2),
+        replace(failover(1), subjects=in_readme),
+    ]
+
+
+def other() -> list[Group]:
+    """Return the plan behind "Other workloads" in docs/reference/performance.md."""
+    both = [PYRAFT_GRPC, PYRAFT_TCP]
+    subjects = [*both, SUBJECTS_BY_NAME["hashicorp-wal-tcp-tuned"]]
     large = [case for case in sizes() if case.name in ("one-16384b", "outstanding-16384b")]
     no_snapshots = {"snapshot_threshold": 1 << 40}
     return [
-        Group("load", [*both, wal, *other_go], 3, load, seconds=1.0, warm_up=0.3),
-        Group("other", [*both, wal], 3, [*READS, *BUSY, *large], seconds=0.7, warm_up=0.1),
-        Group("servers-5", [*both, wal], 3, PEAK, servers=5, seconds=1.0, warm_up=0.3),
+        Group("load", subjects, 3, [ONE, tasks(1024), *PEAK], seconds=1.0, warm_up=0.3),
+        Group("other", subjects, 3, [*READS, *BUSY, *large], seconds=0.7, warm_up=0.1),
+        Group("servers-5", subjects, 3, PEAK, servers=5, seconds=1.0, warm_up=0.3),
         Group("idle", both, 1, kind="idle"),
-        failover(2),
         Group("catch-up", both, 1, kind="catch_up", config=no_snapshots, options={"count": 10**6}),
     ]
 
@@ -244,6 +290,7 @@ PLANS = {
     "ours": ours,
     "peers": with_peers,
     "published": published,
+    "other": other,
     "all": everything,
     "catch-up": catching_up,
 }

@@ -25,9 +25,13 @@ def order(groups: list[Group]) -> Iterator[tuple[Group, int, Subject]]:
     """
     for group in groups:
         for round in range(group.rounds):
-            shift = round % len(group.subjects)
-            for subject in [*group.subjects[shift:], *group.subjects[:shift]]:
+            for subject in rotated(group.subjects, round):
                 yield group, round, subject
+
+
+def rotated(subjects: list[Subject], round: int) -> list[Subject]:
+    shift = round % len(subjects)
+    return [*subjects[shift:], *subjects[:shift]]
 
 
 def run(

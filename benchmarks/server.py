@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import sys
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, BinaryIO
 
 from .control import respond, serve_requests
 from .counts import WorkCounter
 from .steps import Marks, call_one_by_one, instrument
-from .workloads import TIMEOUT, WORKLOADS, commands
+from .workloads import TIMEOUT, WORKLOADS, UnsupportedError, commands
 
 SETTINGS = json.loads(sys.argv[1]) if __name__ == "__main__" else {}
 if SETTINGS.get("library"):
@@ -53,8 +57,13 @@ class RequestHandler:
     def who_leads(self) -> str | None:
         return self._raft.leader_id
 
-    def run(self, workload: str, **arguments: Any) -> dict[str, float]:
-        return WORKLOADS[workload](self._raft, **arguments)
+    def run(self, workload: str, forward: bool = False, **arguments: Any) -> dict[str, float]:
+        target: Any = self._raft
+        if forward:
+            if "forward" not in inspect.signature(Raft.apply).parameters:
+                raise UnsupportedError("forward")
+            target = SimpleNamespace(apply=partial(self._raft.apply, forward=True))
+        return WORKLOADS[workload](target, **arguments)
 
     def last_index(self) -> int:
         self._raft.barrier().result(60)
@@ -164,6 +173,8 @@ def _campaign(raft: Raft) -> None:
 
 
 def main() -> None:
+    if SETTINGS["sync_delay_ms"] and "/slow-sync-" not in Path("/proc/self/maps").read_text():
+        raise SystemExit("syncs are not delayed: LD_PRELOAD was ignored; use a path without spaces or colons")
     fsm = ChecksumFSM()
     counter = WorkCounter() if SETTINGS.get("count_work") else None
     with open_server(SETTINGS, fsm) as raft:

@@ -56,11 +56,11 @@ def _run_cases(cluster: Cluster, waiting: list[Case], group: Group, found: Metri
     first.
     """
     leader = cluster.leader()
-    _warm_up(cluster, leader)
+    warm_up(cluster, leader)
     while waiting:
         case = waiting[0]
         try:
-            metrics = _measure(cluster, leader, case, group)
+            metrics = measure(cluster, leader, case, group)
             cluster.check_equal()
             found[case.name] = metrics
         except UnsupportedError:
@@ -68,17 +68,18 @@ def _run_cases(cluster: Cluster, waiting: list[Case], group: Group, found: Metri
         waiting.pop(0)
 
 
-def _warm_up(cluster: Cluster, leader: Server) -> None:
+def warm_up(cluster: Cluster, leader: Server) -> None:
     cluster.run(leader, workload="outstanding", window=64, size=SIZE, seconds=0.4, warm_up=0.0)
     cluster.check_equal()
 
 
-def _measure(cluster: Cluster, leader: Server, case: Case, group: Group) -> dict[str, float]:
+def measure(cluster: Cluster, leader: Server, case: Case, group: Group) -> dict[str, float]:
     """Run ``case`` and return its metrics, plus the resource usage per command, including the warm-up."""
     before = {server.id: process_metrics(server.process.pid) for server in cluster.servers}
     shared = {"written": disk_bytes(cluster.folder), "network": loopback_bytes()}
     arguments = {"size": SIZE, "seconds": group.seconds, "warm_up": group.warm_up, **case.arguments}
-    metrics = cluster.run(leader, workload=case.workload, **arguments)
+    caller = cluster.servers[cluster.servers.index(leader) - 1] if case.on_follower else leader
+    metrics = cluster.run(caller, workload=case.workload, **arguments)
     shared_after = {"written": disk_bytes(cluster.folder), "network": loopback_bytes()}
     after = {server.id: process_metrics(server.process.pid) for server in cluster.servers}
     count = metrics["submitted"]
@@ -134,7 +135,7 @@ def idle(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
     seconds = group.options.get("seconds", 15)
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         leader = cluster.leader()
-        _warm_up(cluster, leader)
+        warm_up(cluster, leader)
         time.sleep(1)
         before = {server.id: process_metrics(server.process.pid) for server in cluster.servers}
         start = time.monotonic()
@@ -163,7 +164,7 @@ def length(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
                 Case(f"one-at-{entries}", "", "clients", {"clients": 1}),
                 Case(f"outstanding-at-{entries}", "", "outstanding", {"window": 1024}),
             ):
-                found[case.name] = _measure(cluster, leader, case, group)
+                found[case.name] = measure(cluster, leader, case, group)
             cluster.check_equal(seconds=600)
     return found
 
@@ -216,7 +217,7 @@ def catch_up(group: Group, subject: Subject, round: int, folder: Path) -> Metric
     count = group.options["count"]
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         leader = cluster.leader()
-        _warm_up(cluster, leader)
+        warm_up(cluster, leader)
         follower = next(server for server in cluster.servers if server.id != leader.id)
         follower.close()
         before = process_metrics(leader.process.pid)
@@ -243,7 +244,7 @@ def disturbed(group: Group, subject: Subject, round: int, folder: Path) -> Metri
     count = group.options["count"]
     with Cluster(subject, folder, group.servers, group.config) as cluster:
         leader = cluster.leader()
-        _warm_up(cluster, leader)
+        warm_up(cluster, leader)
         follower = next(server for server in cluster.servers if server.id != leader.id)
         follower.close()
         _fill(cluster, leader, count)
@@ -275,7 +276,7 @@ def failover(group: Group, subject: Subject, round: int, folder: Path) -> Metric
     rng = random.Random(f"{subject.name} {round}")
     found: Metrics = {}
     with Cluster(subject, folder, group.servers, group.config) as cluster:
-        _warm_up(cluster, cluster.leader())
+        warm_up(cluster, cluster.leader())
         for kill in range(group.options["kills"]):
             leader = cluster.leader()
             others = [server for server in cluster.servers if server is not leader]

@@ -25,11 +25,13 @@ class Subject:
     checkout: str = ""
     """For pyraft, the absolute path of the checkout to measure. Empty means this checkout."""
     label: str = ""
+    sync_delay_ms: float = 0
+    """The time that is added to each sync. It is not part of the name, so a group can have only one."""
 
     @property
     def libraries(self) -> tuple[str, ...]:
         """The libraries that the subject's servers need."""
-        return (self.library,)
+        return (self.library, "slow-sync") if self.sync_delay_ms else (self.library,)
 
     @property
     def name(self) -> str:
@@ -69,6 +71,7 @@ class Subject:
             "store": self.store,
             "transport": self.transport,
             "tuned": self.tuned,
+            "sync_delay_ms": self.sync_delay_ms,
             "library": self.checkout or str(CHECKOUT),
         }
         text = json.dumps(all_settings)
@@ -76,7 +79,11 @@ class Subject:
             return [str(peers.go_binary()), text]
         if self.library == "pysyncobj":
             return [str(peers.pysyncobj_python()), "-m", "benchmarks.pysyncobj_server", text]
-        return [sys.executable, "-m", "benchmarks.server", text]
+        command = [sys.executable, "-m", "benchmarks.server", text]
+        if self.sync_delay_ms:
+            preload = f"LD_PRELOAD={peers.slow_sync_library()}"
+            return ["env", preload, f"SYNC_DELAY_MS={self.sync_delay_ms}", *command]
+        return command
 
 
 _SLOW_ELECTION_CONFIG = {"heartbeat_timeout": 30.0, "election_timeout": 30.0}

@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import random
 import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 TIMEOUT = 60.0
@@ -223,6 +225,38 @@ def _produce(
     return submitted, time.perf_counter() - start
 
 
+def arrivals(raft: Any, *, size: int, seconds: float, warm_up: float, rate: float) -> Metrics:
+    """Submit ``rate`` commands per second at random times, whether or not earlier commands have finished.
+
+    Each latency starts when the command was due, so a stall counts for every command that it delays.
+    """
+    duration = warm_up + seconds
+    offsets = sorted(random.uniform(0, duration) for _ in range(math.ceil(rate * duration)))
+    make = commands(0, size)
+    times: list[float] = []
+    errors: list[BaseException | None] = []
+    finished = threading.Event()
+    start = time.perf_counter()
+
+    def record(offset: float, future: Any) -> None:
+        if offset >= warm_up:
+            times.append(time.perf_counter() - start - offset)
+        errors.append(future.exception())
+        if len(errors) == len(offsets):
+            finished.set()
+
+    for offset in offsets:
+        if (early := start + offset - time.perf_counter()) > 0:
+            time.sleep(early)
+        raft.apply(make()).add_done_callback(partial(record, offset))
+    if not finished.wait(TIMEOUT):
+        raise TimeoutError(f"{len(offsets) - len(errors)} commands did not finish within {TIMEOUT:g} s")
+    for error in filter(None, errors):
+        raise error
+    elapsed = time.perf_counter() - start
+    return {"submitted": len(offsets), "per_second": len(offsets) / elapsed, **percentiles(times)}
+
+
 def fill(raft: Any, *, size: int, count: int, window: int) -> Metrics:
     """Submit exactly ``count`` commands, for measurements that depend on the log length."""
     make, apply = commands(0, size), raft.apply
@@ -273,5 +307,6 @@ WORKLOADS: dict[str, Callable[..., Metrics]] = {
     "clients": clients,
     "tasks": tasks,
     "outstanding": outstanding,
+    "arrivals": arrivals,
     "fill": fill,
 }

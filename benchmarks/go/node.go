@@ -26,6 +26,7 @@ type settings struct {
 	Store     string     `json:"store"`
 	Transport string     `json:"transport"`
 	Tuned     bool       `json:"tuned"`
+	DelayMs   float64    `json:"sync_delay_ms"`
 	Config    struct {
 		HeartbeatTimeout  *float64 `json:"heartbeat_timeout"`
 		ElectionTimeout   *float64 `json:"election_timeout"`
@@ -73,8 +74,12 @@ func open(given settings) (*node, error) {
 	}
 	fsm := &checksumFSM{}
 	var logs raft.LogStore = store
+	if given.DelayMs > 0 {
+		syncs := syncsPerAppend[strings.TrimSuffix(given.Store, "-cached")]
+		logs = slowStore{store, syncs, seconds(given.DelayMs / 1000)}
+	}
 	if strings.HasSuffix(given.Store, "-cached") {
-		if logs, err = raft.NewLogCache(cachedEntries, store); err != nil {
+		if logs, err = raft.NewLogCache(cachedEntries, logs); err != nil {
 			return nil, err
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
+	"math/rand"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -19,6 +21,7 @@ type work struct {
 	Clients   int     `json:"clients"`
 	Window    int     `json:"window"`
 	Count     int     `json:"count"`
+	Rate      float64 `json:"rate"`
 	Operation string  `json:"operation"`
 	Busy      bool    `json:"busy"`
 }
@@ -34,6 +37,8 @@ func (n *node) run(with work) (metrics, error) {
 		return n.clients(with)
 	case "outstanding":
 		return n.outstanding(with)
+	case "arrivals":
+		return n.arrivals(with)
 	case "fill":
 		return n.fill(with)
 	}
@@ -114,6 +119,38 @@ func (n *node) clients(with work) (metrics, error) {
 	stopped.Store(true) // operations still in flight are recorded too, or the slowest would be missed
 	running.Wait()
 	return summary(all, float64(after-before)/ended.Sub(start).Seconds())
+}
+
+// arrivals submits commands at random times, and measures each from the time at which it was due.
+func (n *node) arrivals(with work) (metrics, error) {
+	// This goroutine keeps a scheduler slot while it blocks, which must not be one of the library's.
+	before := runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
+	defer runtime.GOMAXPROCS(before)
+	duration := with.WarmUp + with.Seconds
+	offsets := make([]float64, int(math.Ceil(with.Rate*duration)))
+	for i := range offsets {
+		offsets[i] = duration * rand.Float64()
+	}
+	slices.Sort(offsets)
+	all := make([]client, len(offsets))
+	own := newCommands(0, with.Size)
+	var running sync.WaitGroup
+	start := time.Now()
+	for i, offset := range offsets {
+		due := start.Add(seconds(offset))
+		blockUntil(due)
+		running.Add(1)
+		go func(me *client, command []byte) {
+			defer running.Done()
+			me.err = n.raft.Apply(command, 0).Error()
+			if offset >= with.WarmUp {
+				me.took = append(me.took, time.Since(due))
+			}
+			me.count.Add(1)
+		}(&all[i], own.next())
+	}
+	running.Wait()
+	return summary(all, float64(len(all))/time.Since(start).Seconds())
 }
 
 func total(all []client) (sum uint64) {

@@ -1,9 +1,10 @@
-"""Run a short single-server session for each installed library. No assertion depends on timing."""
+"""Run a short single-server session for each installed library. No assertion needs a fast machine."""
 
 import pytest
 
-from benchmarks import peers, sessions
-from benchmarks.plan import ONE, Group, outstanding, tasks
+from benchmarks import peers, sessions, turns
+from benchmarks.plan import ONE, Group, arrivals, delayed, forwarded, outstanding, tasks
+from benchmarks.results import Results
 from benchmarks.subjects import SUBJECTS_BY_NAME
 
 CASES = [ONE, tasks(4), outstanding(64)]
@@ -26,3 +27,22 @@ def test_load_session_completes(name, tmp_path):
     assert metrics.keys() == expected
     assert all("failed" not in each for each in metrics.values())
     assert metrics["one"]["p50_us"] <= metrics["one"]["p999_us"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not peers.can_delay_syncs(), reason="the delay needs Linux and a C compiler")
+def test_no_command_is_faster_than_its_delayed_syncs(tmp_path):
+    peers.provide("slow-sync")
+    syncs = {"pyraft-lmdb-tcp": 1}
+    if peers.is_available("hashicorp"):
+        syncs |= {"hashicorp-wal-cached-tcp-tuned": 1, "hashicorp-boltdb-tcp": 2}
+    subjects = [SUBJECTS_BY_NAME[name] for name in syncs]
+    cases = [arrivals(1), forwarded(arrivals(1))[0]]
+    group = Group("smoke", subjects, 2, cases, servers=1, seconds=0.01, warm_up=0, config=FAST_TIMEOUTS)
+    results = Results(tmp_path / "run.jsonl", {}, "code")
+
+    assert turns.run(delayed(group, 30), results, tmp_path, print)
+
+    assert len(results.sessions) == 2 * len(syncs)
+    for session in results.sessions:
+        assert min(each["p50_us"] for each in session.figures.values()) >= 30_000 * syncs[session.subject]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks import compare, ratios, tables
+from benchmarks import compare, published, ratios, tables
 from benchmarks.plan import LOAD, ONE, PLANS, Group, clients, outstanding
 from benchmarks.results import Session
 from benchmarks.statistics import SLOWER, verdict
@@ -175,7 +175,7 @@ def test_lower_latency_meets_target():
 
 def test_comparison_pairs_rounds_and_converts_latency_to_speed():
     base, this = (Subject("pyraft", "lmdb", "tcp", label=label) for label in ("base", "this"))
-    test_group = group(name="compare-tcp", subjects=[base, this])
+    test_group = group(name="tcp", subjects=[base, this])
     found = []
     for round in range(10):
         disturbed = 1 + round  # background load affects both sides of a pair equally
@@ -215,3 +215,28 @@ def test_plans_cover_documented_cases():
         case.arguments["clients"] for case in LOAD if case.workload == "clients"
     }
     assert PYRAFT_GRPC in PLANS["peers"]()[0].subjects
+
+
+def test_published_tables_and_curves_keep_disks_and_subjects_apart():
+    groups = PLANS["published"]()
+    found = []
+    for each in groups:
+        for number, subject in enumerate(each.subjects, 1):
+            latency = 1000 * (number + subject.sync_delay_ms)
+            metrics = {
+                case.name: {"p50_us": latency, "per_second": number * case.arguments.get("window", 1)}
+                for case in each.cases
+            }
+            found.append(session(each, subject, 0, **metrics))
+    values = tables.collect_values(groups, found)
+
+    text = published.report(groups, values)
+
+    slow = text[text.index("**2 ms added") :]
+    assert cells(text, "")[1:3] == ["pyraft, TCP", "hashicorp/raft, boltdb, TCP"]
+    assert cells(text, "Median latency, one") == ["1.0 ms", "2.0 ms", "3.0 ms", "4.0 ms"]
+    assert cells(slow, "Median latency, one") == ["3.0 ms", "4.0 ms", "5.0 ms", "6.0 ms"]
+    assert cells(text, "Commands per second, best")[0] == "8,200"
+    assert cells(text, "**Failover**") == ["Not measured"] * 4
+    assert cells(text, "8 ms added") == ["9.0 ms", "10.0 ms", "0.90"]
+    assert [points[300] for _, _, points in published.curves(groups, values)] == [1, 2, 3, 4]

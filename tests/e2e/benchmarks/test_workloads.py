@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+import random
 from concurrent.futures import Future
+from types import SimpleNamespace
 
 import pytest
 
@@ -41,6 +43,7 @@ SHORT = {"size": 32, "seconds": 0.02, "warm_up": 0.01}
         {"workload": "tasks", "clients": 8},
         {"workload": "outstanding", "window": 4},
         {"workload": "outstanding", "window": 1000},
+        {"workload": "arrivals", "rate": 1000},
     ],
     ids=str,
 )
@@ -54,6 +57,24 @@ def test_commands_are_counted_and_unique(work):
     assert len(set(library.commands)) == len(library.commands)
     assert {len(command) for command in library.commands} == {32}
     assert metrics["per_second"] > 0
+
+
+def test_a_stall_counts_for_every_arrival_that_it_delays(monkeypatch):
+    library = Echo()
+    # The first command blocks its caller until second 10, and all others take no time.
+    clock = SimpleNamespace(perf_counter=lambda: 10.0 if library.commands else 0.0, sleep=lambda _: None)
+    monkeypatch.setattr(workloads, "time", clock)
+    monkeypatch.setattr(workloads, "random", random.Random(1))
+
+    metrics = workloads.arrivals(library, size=16, seconds=1, warm_up=1, rate=100)
+
+    assert metrics["submitted"] == 200
+    assert 8e6 < metrics["p50_us"] < metrics["p999_us"] < 9e6
+
+
+def test_failed_arrival_fails_workload():
+    with pytest.raises(RuntimeError, match="no leader"):
+        workloads.arrivals(Echo(fails_after=5), **SHORT, rate=1000)
 
 
 def test_fill_submits_exact_count():
