@@ -6,8 +6,10 @@ and in the kernel, and is comparable only within one version of Python.
 
 from __future__ import annotations
 
+import argparse
 import re
 import sys
+import tempfile
 import threading
 from collections import defaultdict
 from collections.abc import Iterable
@@ -17,7 +19,7 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from .cluster import Cluster
-from .subjects import Subject
+from .subjects import PYRAFT, SUBJECTS_BY_NAME, Subject
 
 COMMANDS = 254
 """The number of commands to count, which fill the journal exactly twice."""
@@ -132,3 +134,22 @@ def report(rows: Iterable[Row], by_function: bool = False) -> str:
         if instructions >= 1:
             lines.append(f"{calls:8,.1f}{instructions:14,.0f}{'  ' * len(path)}{path[-1]}")
     return "\n".join(lines)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.counts", description=__doc__)
+    names = [subject.name for subject in PYRAFT]
+    parser.add_argument("subject", nargs="?", default=names[0], choices=names)
+    parser.add_argument("--functions", action="store_true", help="list each function")
+    parser.add_argument("--callers", type=int, default=1, help="number of concurrent callers")
+    arguments = parser.parse_args()
+    if arguments.callers < 1:
+        parser.error(f"--callers must be at least 1, got {arguments.callers}")
+    count = max(COMMANDS // arguments.callers, 40)
+    with tempfile.TemporaryDirectory() as folder:
+        rows = measure(SUBJECTS_BY_NAME[arguments.subject], Path(folder), count, arguments.callers)
+    print(report(rows, arguments.functions))
+
+
+if __name__ == "__main__":
+    main()

@@ -9,14 +9,12 @@ from typing import Any
 
 from .subjects import (
     GO,
-    MIXED,
     PYRAFT,
     PYRAFT_GRPC,
     PYRAFT_TCP,
     PYSYNCOBJ,
     SUBJECTS_BY_NAME,
     Subject,
-    baselines_for,
 )
 
 SIZE = 128
@@ -208,7 +206,6 @@ def everything() -> list[Group]:
         Group("restart-10m", some, 1, kind="restart", config=no_snapshots, options={"lengths": lengths[3:]}),
         Group("catch-up", some, 3, kind="catch_up", config=no_snapshots, options={"count": 10**6}),
         *catching_up(),
-        *mixed(),
     ]
 
 
@@ -240,13 +237,6 @@ def catching_up() -> list[Group]:
             options={"count": 10**6},
         )
     ]
-
-
-def mixed() -> list[Group]:
-    """Return the plan that compares mixed pyraft and Go clusters with single-library ones (five minutes)."""
-    pure = {subject.name: subject for each in MIXED for subject in baselines_for(each)}
-    cases = [ONE, clients(64), outstanding(1024)]
-    return [Group("mixed", [*pure.values(), *MIXED], 3, cases, seconds=1.5)]
 
 
 def published() -> list[Group]:
@@ -286,7 +276,6 @@ def other() -> list[Group]:
 
 
 PLANS = {
-    "mixed": mixed,
     "ours": ours,
     "peers": with_peers,
     "published": published,

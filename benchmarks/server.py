@@ -16,7 +16,6 @@ from typing import Any, BinaryIO
 
 from .control import respond, serve_requests
 from .counts import WorkCounter
-from .steps import Marks, call_one_by_one, instrument
 from .workloads import TIMEOUT, WORKLOADS, UnsupportedError, commands
 
 SETTINGS = json.loads(sys.argv[1]) if __name__ == "__main__" else {}
@@ -76,19 +75,6 @@ class RequestHandler:
 
     def snapshot(self) -> None:
         self._raft.snapshot().result(60)
-
-    def metrics(self) -> dict[str, float]:
-        return dict(self._raft.metrics())
-
-    def watch_steps(self) -> None:
-        """Start recording when each command reaches each step (see steps.py)."""
-        self._recorder = instrument()
-
-    def take_steps(self, count: int) -> None:
-        call_one_by_one(self._raft, self._recorder, count)
-
-    def steps(self) -> Marks:
-        return self._recorder.marks
 
     def submit(self, count: int, callers: int) -> None:
         """Submit ``count`` commands, one at a time, from each of ``callers`` new threads."""

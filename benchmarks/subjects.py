@@ -86,46 +86,6 @@ class Subject:
         return command
 
 
-_SLOW_ELECTION_CONFIG = {"heartbeat_timeout": 30.0, "election_timeout": 30.0}
-
-
-@dataclass(frozen=True)
-class Mixed(Subject):
-    """A cluster that mixes libraries: ``library`` for the leader, then hashicorp/raft, then ``third``."""
-
-    third: str = ""
-
-    @property
-    def libraries(self) -> tuple[str, ...]:
-        return ("pyraft", "hashicorp")
-
-    @property
-    def name(self) -> str:
-        return f"mixed-{self.library}-leads-{self.transport}"
-
-    @property
-    def title(self) -> str:
-        leader, transport = ("pyraft", "Go")[self.library == "hashicorp"], self.transport
-        return f"mixed, {leader} leads, {'TCP' if transport == 'tcp' else 'gRPC'}"
-
-    def command(self, settings: dict[str, Any]) -> list[str]:
-        """Return a server's command line. All servers but the first get long timeouts, so the first is
-        elected.
-        """
-        ids = [id for id, _ in settings["members"]]
-        library = (self.library, "hashicorp", self.third)[ids.index(settings["id"])]
-        if settings["id"] != ids[0]:
-            settings = {**settings, "config": {**settings["config"], **_SLOW_ELECTION_CONFIG}}
-        return _single_library(library, self.transport).command(settings)
-
-
-def _single_library(library: str, transport: str) -> Subject:
-    """Return the single-library subject that a mixed cluster uses for ``library``."""
-    if library == "pyraft":
-        return Subject("pyraft", "lmdb", transport)
-    return Subject("hashicorp", "boltdb", transport, tuned=True)
-
-
 PYRAFT_GRPC = Subject("pyraft", "lmdb", "grpc")
 PYRAFT_TCP = Subject("pyraft", "lmdb", "tcp")
 PYRAFT_MEMORY = Subject("pyraft", "memory", "tcp")
@@ -143,13 +103,3 @@ PYSYNCOBJ = Subject("pysyncobj", "journal", "tcp")
 SUBJECTS_BY_NAME = {
     subject.name: subject for subject in [*PYRAFT, PYRAFT_MEMORY_GRPC, *GO, *GO_MEMORY, PYSYNCOBJ]
 }
-MIXED = [
-    Mixed(leader, "lmdb", transport, third=third)
-    for transport in ("tcp", "grpc")
-    for leader, third in (("pyraft", "hashicorp"), ("hashicorp", "pyraft"))
-]
-
-
-def baselines_for(mixed: Subject) -> list[Subject]:
-    """Return the single-library subjects that ``mixed`` is compared with."""
-    return [_single_library(library, mixed.transport) for library in ("pyraft", "hashicorp")]

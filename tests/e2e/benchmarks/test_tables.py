@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks import compare, published, ratios, tables
+from benchmarks import compare, published, tables
 from benchmarks.plan import LOAD, ONE, PLANS, Group, clients, outstanding
 from benchmarks.results import Session
 from benchmarks.statistics import SLOWER, verdict
@@ -132,45 +132,6 @@ def test_failover_pools_kills_of_all_rounds():
     assert f"| {PYRAFT_TCP.title} | 6 | 2.00 s | 1.00–3.00 s | 1.00–3.00 s |" in tables.report(
         [test_group], found
     )
-
-
-def test_ratios_use_best_peer_configuration():
-    test_group = group(subjects=[PYRAFT_TCP, GO, SUBJECTS_BY_NAME["hashicorp-boltdb-grpc-tuned"]])
-    found = rates(test_group, PYRAFT_TCP, "clients-16", 3000) + rates(test_group, GO, "clients-16", 1000)
-    found += rates(test_group, SUBJECTS_BY_NAME["hashicorp-boltdb-grpc-tuned"], "clients-16", 2000)
-
-    comparisons = ratios.comparisons([test_group], tables.collect_values([test_group], found))
-
-    by_name = {each.title: each for each in comparisons}
-    assert by_name["16 blocking clients, pyraft, LMDB, TCP / Go, boltdb, at its best"].ratio == 1.5
-    assert by_name["largest throughput, pyraft, LMDB, TCP / Go, boltdb, at its best"].ratio == 1.5
-    assert not by_name["largest throughput, pyraft, LMDB, TCP / Go, boltdb, at its best"].is_met
-
-
-def test_ratio_without_target_is_only_reported():
-    cached = SUBJECTS_BY_NAME["hashicorp-boltdb-cached-tcp-tuned"]
-    test_group = group(subjects=[PYRAFT_TCP, cached])
-    found = rates(test_group, PYRAFT_TCP, "outstanding-64", 1000) + rates(
-        test_group, cached, "outstanding-64", 4000
-    )
-
-    text = ratios.table([test_group], tables.collect_values([test_group], found))
-
-    title = "largest throughput, pyraft, LMDB, TCP / Go, boltdb with LogCache, at its best"
-    assert cells(text, title) == ["0.25 ×", "–", "–"]
-
-
-def test_lower_latency_meets_target():
-    test_group = group()
-    found = [
-        session(test_group, PYRAFT_TCP, 0, one={"p50_us": 700.0}),
-        session(test_group, GO, 0, one={"p50_us": 1000.0}),
-    ]
-
-    (comparison,) = ratios.comparisons([test_group], tables.collect_values([test_group], found))
-
-    assert comparison.ratio == 0.7
-    assert comparison.is_met
 
 
 def test_comparison_pairs_rounds_and_converts_latency_to_speed():

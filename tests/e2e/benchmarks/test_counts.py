@@ -1,18 +1,11 @@
-"""Tests for the step-by-step latency breakdown, which patches private methods of the library."""
+"""Tests for the counts of calls and instructions."""
 
 import threading
 
 import pytest
 
-from benchmarks import counts, steps
+from benchmarks import counts
 from benchmarks.subjects import PYRAFT_TCP
-
-
-@pytest.mark.slow
-def test_every_step_of_a_command_is_recorded(tmp_path):
-    rows = steps.measure("pyraft-lmdb-tcp", tmp_path, count=20)
-
-    assert {step for _, step, _ in rows} == {*steps.LEADER, *steps.FOLLOWER}
 
 
 def test_every_call_counts_the_same_instructions():
