@@ -164,7 +164,7 @@ def main() -> None:
     fsm = ChecksumFSM()
     counter = WorkCounter() if SETTINGS.get("count_work") else None
     with open_server(SETTINGS, fsm) as raft:
-        if counter is not None and SETTINGS["id"] == "n1":
+        if counter is not None and SETTINGS["id"] == "n0":
             _campaign(raft)
         raft.wait_for_leader(30)
         respond(ok={"library": pyraft.__file__})

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from . import counts
-from .cluster import Cluster, Server, first_to_write
+from .cluster import Cluster, first_to_write
+from .members import Member
 from .plan import SIZE, Case, Group
 from .processes import disk_bytes, loopback_bytes, process_metrics
 from .subjects import Subject
@@ -68,12 +69,12 @@ def _run_cases(cluster: Cluster, waiting: list[Case], group: Group, found: Metri
         waiting.pop(0)
 
 
-def warm_up(cluster: Cluster, leader: Server) -> None:
+def warm_up(cluster: Cluster, leader: Member) -> None:
     cluster.run(leader, workload="outstanding", window=64, size=SIZE, seconds=0.4, warm_up=0.0)
     cluster.check_equal()
 
 
-def measure(cluster: Cluster, leader: Server, case: Case, group: Group) -> dict[str, float]:
+def measure(cluster: Cluster, leader: Member, case: Case, group: Group) -> dict[str, float]:
     """Run ``case`` and return its metrics, plus the resource usage per command, including the warm-up."""
     before = {server.id: process_metrics(server.process.pid) for server in cluster.servers}
     shared = {"written": disk_bytes(cluster.folder), "network": loopback_bytes()}
@@ -169,7 +170,7 @@ def length(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
     return found
 
 
-def _fill(cluster: Cluster, leader: Server, count: int, window: int = 4096) -> None:
+def _fill(cluster: Cluster, leader: Member, count: int, window: int = 4096) -> None:
     if count > 0:
         cluster.run(leader, _FILL_SECONDS, workload="fill", size=SIZE, count=count, window=window)
 
@@ -195,15 +196,14 @@ def restart(group: Group, subject: Subject, round: int, folder: Path) -> Metrics
     return found
 
 
-def _restart_follower(cluster: Cluster, follower: Server | None = None) -> float:
+def _restart_follower(cluster: Cluster, follower: Member | None = None) -> float:
     leader = cluster.leader()
     if follower is None:
         follower = next(server for server in cluster.servers if server.id != leader.id)
     index = leader.call("last_index")
     follower.close()
     start = time.monotonic()
-    follower.start()
-    follower.wait_ready()
+    cluster.restart(follower)
     follower.call("applied", 3600, index=index, seconds=3590)
     elapsed = time.monotonic() - start
     cluster.check_equal(seconds=3600)
@@ -225,8 +225,7 @@ def catch_up(group: Group, subject: Subject, round: int, folder: Path) -> Metric
         index = leader.call("last_index")
         after = process_metrics(leader.process.pid)
         start = time.monotonic()
-        follower.start()
-        follower.wait_ready()
+        cluster.restart(follower)
         follower.call("applied", 3600, index=index, seconds=3590)
         elapsed = time.monotonic() - start
         cluster.check_equal(seconds=600)
@@ -250,8 +249,7 @@ def disturbed(group: Group, subject: Subject, round: int, folder: Path) -> Metri
         _fill(cluster, leader, count)
         index = leader.call("last_index")
         found = {"without it": _one_at_a_time(cluster, leader, group)}
-        follower.start()
-        follower.wait_ready()
+        cluster.restart(follower)
         found["while it catches up"] = _one_at_a_time(cluster, leader, group)
         if follower.call("applied", index=0, seconds=0)["count"] >= count:
             raise RuntimeError(
@@ -264,7 +262,7 @@ def disturbed(group: Group, subject: Subject, round: int, folder: Path) -> Metri
     return {case: {**metrics, "p99_times": metrics["p99_us"] / base} for case, metrics in found.items()}
 
 
-def _one_at_a_time(cluster: Cluster, leader: Server, group: Group) -> dict[str, float]:
+def _one_at_a_time(cluster: Cluster, leader: Member, group: Group) -> dict[str, float]:
     metrics = cluster.run(
         leader, workload="clients", clients=1, size=SIZE, seconds=group.seconds, warm_up=group.warm_up
     )
@@ -285,8 +283,7 @@ def failover(group: Group, subject: Subject, round: int, folder: Path) -> Metric
             start = time.monotonic()
             leader.kill()
             found[f"failover-{kill}"] = {"seconds": first_to_write(others, leader.id, 30) - start}
-            leader.start()
-            leader.wait_ready()
+            cluster.restart(leader)
             cluster.check_equal(exactly=False)
     return found
 

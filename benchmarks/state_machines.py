@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import NamedTuple
@@ -32,8 +33,7 @@ from pyraft.store import commands, extensions
 from pyraft.store.versions import MAX_VERSION, raise_version
 from pyraft.transport import InmemNetwork, InmemTransport
 
-from .cluster import free_ports
-from .processes import process_metrics
+from .members import Member, free_addresses, running, usage
 from .stores import HOME, pyraft_commands
 
 _TIMEOUT = 300
@@ -84,53 +84,37 @@ def build(name: str, state: State) -> Sessions:
     return fsm
 
 
-class Cluster:
-    """Three servers. The methods that are named in ``State.events`` cause an event and wait for its end."""
+def seed(folder: Path, addresses: list[str], fsm: Sessions) -> int:
+    """Give each member a snapshot of ``fsm``, and return its accounted size."""
+    members = Configuration(tuple(Server(f"n{n}", address) for n, address in enumerate(addresses)))
+    transport = InmemTransport(InmemNetwork(), "seed")
+    for member in members.servers:
+        snapshots = FileSnapshotStore(folder / member.id)
+        with closing(LMDBStore(folder / member.id)) as logs:
+            bootstrap_cluster(Config(local_id=member.id), logs, logs, snapshots, transport, members)
+    sink = snapshots.create(1, fsm.store.index, 1, members, 1, transport)
+    fsm.snapshot().persist(sink)
+    sink.close()
+    for id in "n0", "n1":
+        shutil.copytree(snapshots.directory, folder / id / "snapshots", dirs_exist_ok=True)
+    return fsm.store.sizes().bytes
 
-    def __init__(self, folder: Path, addresses: list[str]) -> None:
-        self.folder, self.members, self.clients = folder, addresses[:3], addresses[3:]
-        self.commands = pyraft_commands(folder, self.members, self.clients)
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
-    def seed(self, name: str, state: State) -> int:
-        """Start all members from a snapshot of the state, and return its accounted size."""
-        self.state, fsm = state, build(name, state)
-        members = Configuration(tuple(Server(f"n{n}", address) for n, address in enumerate(self.members)))
-        transport = InmemTransport(InmemNetwork(), "seed")
-        for member in members.servers:
-            snapshots = FileSnapshotStore(self.folder / member.id)
-            with closing(LMDBStore(self.folder / member.id)) as logs:
-                bootstrap_cluster(Config(local_id=member.id), logs, logs, snapshots, transport, members)
-        sink = snapshots.create(1, fsm.store.index, 1, members, 1, transport)
-        fsm.snapshot().persist(sink)
-        sink.close()
-        for id in "n0", "n1":
-            shutil.copytree(snapshots.directory, self.folder / id / "snapshots", dirs_exist_ok=True)
-        for number in range(3):
-            self.start(number)
-        for number in range(3):
-            self.await_reads(number)
-        return fsm.store.sizes().bytes
+@dataclass
+class Events:
+    """The methods that are named in ``State.events`` cause an event and wait for its end."""
 
-    def start(self, number: int) -> None:
-        with (self.folder / f"n{number}.log").open("ab") as log:
-            self.processes[number] = subprocess.Popen(self.commands[number], stdout=log, stderr=log)
-
-    def kill(self, number: int) -> None:
-        process = self.processes.pop(number)
-        process.kill()
-        process.wait()
-
-    def close(self) -> None:
-        for number in list(self.processes):
-            self.kill(number)
+    state: State
+    folder: Path
+    members: list[Member]
+    clients: list[str]
 
     def request(
         self, number: int, method: str, path: str, is_done: Callable[[bytes], object] = bool
     ) -> bytes:
         """Repeat a request until it succeeds with a body that ``is_done`` accepts. An election can make it fail."""
         deadline, body = time.monotonic() + _TIMEOUT, b""
-        while time.monotonic() < deadline and self.processes[number].poll() is None:
+        while time.monotonic() < deadline and self.members[number].is_running:
             connection = HTTPConnection(self.clients[number], timeout=_TIMEOUT)
             with suppress(OSError, HTTPException), closing(connection):
                 connection.request(method, path)
@@ -139,8 +123,8 @@ class Cluster:
                 if response.status == 200 and is_done(body):
                     return body
             time.sleep(0.1)
-        log = (self.folder / f"n{number}.log").read_text()
-        raise SystemExit(f"{method} {path} failed at n{number}: {body!r:.500}\n{log[-2000:]}")
+        log = self.members[number].log_tail()
+        raise SystemExit(f"{method} {path} failed at n{number}: {body!r:.500}\n{log}")
 
     def await_reads(self, number: int, is_done: Callable[[bytes], bool] = bool) -> None:
         """Wait until a member serves a linearizable listing that ``is_done`` accepts."""
@@ -152,9 +136,6 @@ class Cluster:
 
     def term(self) -> int:
         return int(float(re.findall(rb"\npyraft_term\S* (\S+)", self.request(0, "GET", "/metrics"))[0]))
-
-    def usage(self, metric: str) -> list[float]:
-        return [process_metrics(process.pid)[metric] for process in list(self.processes.values())]
 
     def writes(self, leader: int) -> None:
         """Overwrite keys in random order until the change history is full, as in a cluster that has run for long."""
@@ -173,7 +154,7 @@ class Cluster:
 
     def rebuild(self, leader: int) -> None:
         """Start the follower that ``measure`` has wiped."""
-        self.start((leader + 1) % 3)
+        self.members[(leader + 1) % 3].start()
         self.await_reads((leader + 1) % 3)
 
     def watch(self, leader: int) -> None:
@@ -190,13 +171,13 @@ class Cluster:
         self.await_reads(leader, lambda listing: b"user/" not in listing)
 
 
-def measure(cluster: Cluster, event: str) -> list[str]:
+def measure(events: Events, event: str) -> list[str]:
     """Cause an event while clients use the cluster, and return the figures."""
-    term, done = cluster.term(), threading.Event()
-    leader, stalls, memory, failures = cluster.leader(), [], [], []
+    term, done = events.term(), threading.Event()
+    leader, stalls, memory, failures = events.leader(), [], [], []
     if event == "rebuild":
-        cluster.kill((leader + 1) % 3)
-        shutil.rmtree(cluster.folder / f"n{(leader + 1) % 3}")
+        events.members[(leader + 1) % 3].kill()
+        shutil.rmtree(events.folder / f"n{(leader + 1) % 3}")
 
     def probe(client: Client) -> None:
         while True:
@@ -207,42 +188,43 @@ def measure(cluster: Cluster, event: str) -> list[str]:
                 except RaftError as error:
                     failures.append(error)
                 stalls.append(time.monotonic() - started)
-            memory.extend(cluster.usage("rss_anon_bytes"))
+            memory.extend(usage(events.members, "rss_anon_bytes"))
             if done.wait(0.01):
                 return
 
     with ExitStack() as stack, ThreadPoolExecutor(3) as pool:
         clients = [
-            stack.enter_context(Client(cluster.clients[n], follow=False, timeout=_TIMEOUT))
-            for n in cluster.processes
+            stack.enter_context(Client(events.clients[n], follow=False, timeout=_TIMEOUT))
+            for n in range(3)
+            if events.members[n].is_running
         ]
         holds = [client.lock(f"{event}/{n}").acquire().result() for n, client in enumerate(clients)]
         probes = [pool.submit(probe, client) for client in clients]
-        started, cpu = time.monotonic(), sum(cluster.usage("cpu_seconds"))
+        started, cpu = time.monotonic(), sum(usage(events.members, "cpu_seconds"))
         try:
-            getattr(cluster, event)(leader)
+            getattr(events, event)(leader)
         finally:
             done.set()
-        seconds, cpu = time.monotonic() - started, sum(cluster.usage("cpu_seconds")) - cpu
+        seconds, cpu = time.monotonic() - started, sum(usage(events.members, "cpu_seconds")) - cpu
         for one in probes:
             one.result()
         lost = sum(hold.is_lost for hold in holds)
-    counts = cluster.term() - term, lost, len(failures)
+    counts = events.term() - term, lost, len(failures)
     times = f"{seconds:.1f} s", f"{cpu:.1f} s", f"{1000 * max(stalls):.0f} ms"
     return [*times, *map(str, counts), f"{max(memory) / 2**20:.0f} MiB"]
 
 
-def run(cluster: Cluster, name: str, scale: float) -> None:
-    """Print one row for each event of a state."""
+def run(folder: Path, addresses: list[str], name: str, scale: float) -> None:
+    """Print one row for each event of a state. Three addresses are for members, and three for clients."""
     state = STATES[name]._replace(items=max(int(STATES[name].items * scale), 1))
-    accounted = cluster.seed(name, state)
-    for event in state.events:
-        print(
-            "|",
-            " | ".join([f"{name}, {accounted >> 20} MiB", event, *measure(cluster, event)]),
-            "|",
-            flush=True,
-        )
+    accounted = seed(folder, addresses[:3], build(name, state))
+    with running(folder, pyraft_commands(folder, addresses[:3], addresses[3:])) as members:
+        events = Events(state, folder, members, addresses[3:])
+        for number in range(3):
+            events.await_reads(number)
+        for event in state.events:
+            cells = [f"{name}, {accounted >> 20} MiB", event, *measure(events, event)]
+            print(f"| {' | '.join(cells)} |", flush=True)
 
 
 def main() -> int:
@@ -259,12 +241,8 @@ def main() -> int:
     )
     print("|---" * 9 + "|", flush=True)
     for name in arguments.states:
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
-        with (
-            tempfile.TemporaryDirectory(dir=arguments.home) as folder,
-            closing(Cluster(Path(folder), addresses)) as cluster,
-        ):
-            run(cluster, name, arguments.scale)
+        with tempfile.TemporaryDirectory(dir=arguments.home) as folder:
+            run(Path(folder).resolve(), free_addresses(6), name, arguments.scale)
     return 0
 
 

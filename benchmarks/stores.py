@@ -11,7 +11,6 @@ import argparse
 import base64
 import importlib.util
 import json
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,8 +23,7 @@ from typing import Any, NamedTuple
 from pyraft.store import commands
 
 from . import machine, peers
-from .cluster import free_ports
-from .processes import process_metrics
+from .members import Member, free_addresses, running, usage
 from .statistics import spread
 from .subjects import CHECKOUT
 
@@ -63,17 +61,17 @@ CASES = (
 Metrics = dict[str, dict[str, float]]
 
 
-class Cluster(NamedTuple):
-    """Three running server processes."""
+class Target(NamedTuple):
+    """The servers that a load generator uses."""
 
     leader: str
     """The leader's client address."""
     follower: str
     """A follower's client address."""
-    processes: list[subprocess.Popen[bytes]]
+    members: list[Member]
 
     def cpu_seconds(self) -> float:
-        return sum(process_metrics(process.pid).get("cpu_seconds", 0.0) for process in self.processes)
+        return sum(usage(self.members, "cpu_seconds"))
 
 
 def main() -> int:
@@ -129,24 +127,17 @@ def heading(home: Path) -> str:
 
 
 @contextmanager
-def run_cluster(kind: str, home: Path) -> Iterator[Cluster]:
+def run_cluster(kind: str, home: Path) -> Iterator[Target]:
     """Run three servers of ``kind`` in temporary data directories."""
-    folder = Path(tempfile.mkdtemp(prefix=f"{kind}-", dir=home))
-    ports = [f"127.0.0.1:{port}" for port in free_ports(6)]
-    members, clients = ports[:3], ports[3:]
+    addresses = free_addresses(6)
+    clients = addresses[3:]
     build_commands = pyraft_commands if kind == "pyraft" else etcd_commands
-    processes = []
-    try:
-        with (folder / "log").open("wb") as log:
-            for command in build_commands(folder, members, clients):
-                processes.append(subprocess.Popen(command, stdout=log, stderr=log, cwd=folder))
+    with (
+        tempfile.TemporaryDirectory(prefix=f"{kind}-", dir=home) as folder,
+        running(Path(folder), build_commands(Path(folder), addresses[:3], clients)) as members,
+    ):
         leader = pyraft_leader(clients) if kind == "pyraft" else etcd_leader(clients)
-        yield Cluster(leader, clients[clients.index(leader) - 1], processes)
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait()
-        shutil.rmtree(folder, ignore_errors=True)
+        yield Target(leader, clients[clients.index(leader) - 1], members)
 
 
 def pyraft_commands(folder: Path, members: list[str], clients: list[str]) -> list[list[str]]:
@@ -211,7 +202,7 @@ def run_go_binary(*arguments: str) -> Any:
     return json.loads(done.stdout)
 
 
-def measure(kind: str, cluster: Cluster, cases: Sequence[Case], seconds: float, warm_up: float) -> Metrics:
+def measure(kind: str, cluster: Target, cases: Sequence[Case], seconds: float, warm_up: float) -> Metrics:
     """Run each case in turn and return the metrics by title."""
     batch = commands.write({f"batch/{number}": b"0123456789" * 10 for number in range(BATCH)})
     metrics = {}
@@ -235,7 +226,7 @@ def measure(kind: str, cluster: Cluster, cases: Sequence[Case], seconds: float, 
     return metrics
 
 
-def run_load(title: str, command: list[str], cluster: Cluster) -> dict[str, float]:
+def run_load(title: str, command: list[str], cluster: Target) -> dict[str, float]:
     """Run a load generator, and return its metrics with the servers' CPU time per request.
 
     The generator prints "mark" at the start and at the end of the measured period, and then its metrics as

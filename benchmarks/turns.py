@@ -53,7 +53,7 @@ def _run_on_fresh_clusters(group: Group, results: Results, home: Path, log: Call
         clusters = {}
         for subject in group.subjects:
             cluster = Cluster(subject, Path(folder, subject.name), group.servers, config)
-            stack.callback(cluster.kill)
+            stack.enter_context(cluster)
             sessions.warm_up(cluster, cluster.leader())
             clusters[subject] = cluster
         for round in _missing_rounds(group, results):

@@ -11,11 +11,9 @@ from tests.support.ports import free_addresses
 @pytest.mark.skipif(not HAS_PROC, reason="the benchmark reads /proc")
 def test_a_tiny_run_restarts_and_rebuilds_a_member(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(on_disk, "_TIMEOUT", 120.0)
-    cluster = on_disk.Cluster(tmp_path, free_addresses(3), election_timeout=8.0)
-    try:
-        on_disk.run(cluster, on_disk.Plan(megabytes=2, compactions=1, entries=100, seconds=0.1))
-    finally:
-        cluster.close()
+    plan = on_disk.Plan(megabytes=2, compactions=1, entries=100, seconds=0.1, election_timeout=8.0)
+
+    on_disk.run(tmp_path, free_addresses(3), plan)
 
     rows = dict(line.strip("| ").split(" | ") for line in capsys.readouterr().out.splitlines()[2:])
     assert not rows["Snapshots taken and restored for it"].endswith(" and 0")

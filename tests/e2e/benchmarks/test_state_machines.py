@@ -1,11 +1,9 @@
 """A smoke test of the benchmark for large stores. It asserts nothing about speed."""
 
-from contextlib import closing
-
 import pytest
 
 from benchmarks.processes import HAS_PROC
-from benchmarks.state_machines import STATES, Cluster, build, run
+from benchmarks.state_machines import STATES, build, run
 from tests.support.ports import free_addresses
 
 
@@ -19,8 +17,7 @@ def test_each_state_has_its_keys_or_items(name):
 @pytest.mark.slow
 @pytest.mark.skipif(not HAS_PROC, reason="the benchmark reads /proc")
 def test_a_tiny_run_reports_each_event(tmp_path, capsys):
-    with closing(Cluster(tmp_path, free_addresses(6))) as cluster:
-        run(cluster, "keys", 0.0001)
+    run(tmp_path, free_addresses(6), "keys", 0.0001)
 
     events = [line.split(" | ")[1] for line in capsys.readouterr().out.splitlines()]
     assert events == list(STATES["keys"].events)
