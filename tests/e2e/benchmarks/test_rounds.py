@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks import results, rounds
+from benchmarks import results, rounds, turns
 from benchmarks.cluster import WrongResultError, check_states
 from benchmarks.plan import Case, Group
 from benchmarks.results import Results
@@ -155,3 +155,14 @@ def test_incorrect_states_are_rejected(states, submitted):
 
 def test_correct_states_return_command_count():
     assert check_states([{"count": 5, "digest": 1}] * 3, 5) == 5
+
+
+def test_turns_give_up_on_servers_that_keep_failing(saved, tmp_path):
+    class Broken(Subject):
+        def command(self, settings):
+            return ["sh", "-c", "echo no disk >&2"]
+
+    assert not turns.run(group(subjects=[Broken("pyraft", "lmdb", "tcp")]), saved, tmp_path, quiet)
+
+    assert ["no disk" in session.void for session in saved.sessions] == [True] * rounds.ATTEMPTS
+    assert list(tmp_path.iterdir()) == [saved.path]
