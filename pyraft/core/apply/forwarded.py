@@ -57,7 +57,7 @@ class Placement:
     Attributes:
         after: An index that precedes all of the commands.
         on_settled: Called once, with the offsets of the commands that will certainly never be applied.
-        indexes: The indexes of the commands that the leader appended. The forwarding thread sets it, once.
+        indexes: The indexes of the commands that the leader appended. Once set, it never changes.
         is_abandoned: Whether the forwarding thread has stopped waiting for the leader's response.
         early: The data and outcome of each entry that may be one of the commands, by index.
     """
@@ -82,7 +82,8 @@ class ForwardedOutcomes:
     """The FSM thread's record of forwarded commands. A command's future has an index once its entry is found.
 
     Attributes:
-        placements: The unsettled requests, oldest first. The forwarding thread adds them.
+        placements: The unsettled requests, oldest first. The forwarding thread adds them, or the main thread if
+            this server leads.
     """
 
     def __init__(

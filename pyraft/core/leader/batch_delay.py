@@ -4,13 +4,12 @@ Main thread only. That thread handles no event during a write, so a batch first 
 arrive and would otherwise be stuck behind it. It waits for the following, in this order:
 
 1. Reads, for a fixed time, if the previous write was very slow.
-2. The commit of the previous batch, for at most the time of two writes. If the batch is large or the quorum is
-   distant, it waits only for the acknowledgments that are already in the inbox.
-3. Callers that are being woken and are likely to propose again, unless commands have been waiting since the
-   previous write or the batch is full.
+2. The commit of the previous batch, and its results if the FSM is quick, for at most the time of two writes.
+   Where that would cost more than it saves, it waits only for the acknowledgments that are already in the inbox.
+3. Callers that are being woken and are likely to propose again, unless the batch is full or has a backlog.
 
-Every wait is bounded, and safety depends on none of them. During a wait, the proposal queue's notification flag
-stays set, so new commands do not wake the main thread.
+Every wait is bounded, and safety depends on none of them. Except in the wait for results, the proposal queue's
+notification flag stays set, so new commands do not wake the main thread.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class BatchDelay:
 
     Attributes:
         ends_at: When to call ``should_wait`` again if no notification arrives, or infinity.
-        has_backlog: Whether commands were waiting when the previous write ended.
+        has_backlog: Whether commands were waiting when the previous write ended, and do not wait for its results.
     """
 
     def __init__(self, node: NodeContext, leadership: Leadership, inflight: InflightList) -> None:
@@ -87,8 +86,17 @@ class BatchDelay:
 
     def on_acknowledged(self) -> None:
         """End a wait for the commit if nothing is in flight anymore."""
-        if self.ends_at < inf and self.awaits_commit and not self._inflight.in_flight:
+        if self.ends_at == inf or not self.awaits_commit or self._inflight.in_flight:
+            return
+        fsm, channel, commit = self._node.fsm, self._node.proposals.channel, self._node.state.commit_index
+        if 2 * (commit - fsm.applied_index) * fsm.pace.entry_seconds > min(self._write_seconds):
             self._resume_after_inbox()
+            return
+        # Let the callers of the committed batch join this one. Otherwise two groups would take turns forever.
+        self.has_backlog = False
+        channel.clear()  # The FSM thread notifies when it makes progress, and so does the next command.
+        if fsm.applied_index >= commit:
+            channel.poke()
 
     # Each of the three steps starts its wait if that applies, and returns whether it did.
 
@@ -109,7 +117,7 @@ class BatchDelay:
         if (
             self._node.runtime.now() >= self.ends_at
             or not self._is_quorum_within(write_s)
-            or self._is_large()
+            or not self._is_worth_waiting()
         ):
             self._resume_after_inbox()
         return True
@@ -141,12 +149,16 @@ class BatchDelay:
         distant = [voter for voter in voters if voter.id in peers and peers[voter.id].round_trip_s >= seconds]
         return 2 * len(distant) < len(voters)
 
-    def _is_large(self) -> bool:
-        """Return whether half of a batch, or of the queue, is waiting. An idle disk would then cost throughput."""
+    def _is_worth_waiting(self) -> bool:
+        """Return whether the number and the size of the commands justify an idle disk."""
         node, config = self._node, self._node.config
-        count = min(config.max_append_entries, config.max_proposals) // 2
-        size = min(config.max_append_bytes, config.max_proposal_bytes) // 2
+        count, size = len(node.proposals), node.proposals.waiting_bytes
         for request in node.forwarded_requests.values():
-            count -= len(request.commands)
-            size -= sum([len(data) + len(extensions) for data, extensions in request.commands])
-        return node.proposals.has_at_least(count, size)
+            count += len(request.commands)
+            size += sum([len(data) + len(extensions) for data, extensions in request.commands])
+        if count == 1 and node.state.log.last.index == node.state.commit_index + 1:
+            return False  # Two blocking callers are fastest if the write of one hides the round trip of the other.
+        # With half of a batch or of the queue waiting, throughput matters more than latency.
+        max_count = min(config.max_append_entries, config.max_proposals)
+        max_size = min(config.max_append_bytes, config.max_proposal_bytes)
+        return 2 * count < max_count and 2 * size < max_size

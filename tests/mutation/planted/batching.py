@@ -248,13 +248,13 @@ GROUP_COMMIT = Suite(
         (
             "group-trusts-one-write",
             "core/leader/batch_delay.py",
-            "min(self._write_seconds)",
-            "max(self._write_seconds)",
+            "= min(self._write_seconds)",
+            "= max(self._write_seconds)",
         ),
         (
             "group-ignores-forwarded-count",
             "core/leader/batch_delay.py",
-            "count -= len(request.commands)",
+            "count += len(request.commands)",
             "pass",
         ),
         ("group-ignores-forwarded-bytes", "core/leader/batch_delay.py", "len(data) + len(extensions)", "0"),
@@ -272,7 +272,7 @@ GROUP_COMMIT = Suite(
         (
             "group-own-request-stays-open",
             "core/forwarding/commands.py",
-            "request.sent_at + _MAX_GATHER_SECONDS",
+            "request.sent_at + seconds",
             "inf",
         ),
         ("group-follower-sends-early", "core/forwarding/commands.py", "self._gather_after(request)", "pass"),
@@ -282,6 +282,16 @@ GROUP_COMMIT = Suite(
             "min(waited, write_s)",
             "write_s",
         ),
+        (
+            "group-callers-stay-apart",
+            "core/leader/batch_delay.py",
+            "channel.clear()",
+            "self._resume_after_inbox()",
+        ),
+        ("group-waits-for-slow-fsm", "core/leader/batch_delay.py", "fsm.pace.entry_seconds", "0"),
+        ("group-delays-two-callers", "core/leader/batch_delay.py", "if count == 1 and", "if False and"),
+        ("group-only-writer-sends-early", "core/forwarding/commands.py", "self._uninterrupted > 1", "False"),
+        ("group-every-writer-sends-late", "core/forwarding/commands.py", "self._uninterrupted > 1", "True"),
         ("group-commit-follows-write", "core/rpc_handlers.py", "if _awaits_commit(node):", "if False:"),
         (
             "group-commits-unverified",

@@ -57,7 +57,7 @@ def latencies(script, kinds, sync=SYNC, syncs=40):
     [
         pytest.param({"local": 1.8}, {}, id="at the leader"),
         pytest.param({"own": 1.8}, {}, id="forwarded by the leader"),
-        pytest.param({"forwarded": 2.5}, {}, id="forwarded by a follower"),
+        pytest.param({"forwarded": 2.0}, {}, id="forwarded by a follower"),
         pytest.param({"local": 1.9, "own": 1.9, "forwarded": 2.6}, {}, id="all together"),
         pytest.param({"local": 1.8}, {"disks": (1,) * 5}, id="five servers"),
         pytest.param({"local": 1.8}, {"disks": (0.5, 1, 1)}, id="fast leader"),
@@ -86,6 +86,52 @@ def test_sequential_caller_waits_for_one_sync(kind):
         for _ in range(10):
             CALLS[kind](n1, n2).result(1)
         assert script.now - started_at < 13 * SYNC
+
+
+@pytest.mark.parametrize(
+    ("kind", "callers", "limit"),
+    [("forwarded", 6, 2.6), ("own", 2, 2.3)],
+)
+def test_callers_that_wait_for_their_results_do_not_wait_for_each_other(kind, callers, limit):
+    """Two groups that took turns would need three syncs: two writes and two round trips."""
+    with slow_cluster(round_trip=0.5) as (script, n1, n2, _):
+        times = []
+
+        def call(started_at=None):
+            if started_at is not None:
+                times.append((script.now - started_at) / SYNC)
+            if len(times) < 20 * callers:
+                CALLS[kind](n1, n2).add_done_callback(lambda _, at=script.now: call(at))
+
+        for _ in range(callers):
+            call()
+            script.run(SYNC / 3)
+        script.run(80 * SYNC)
+        assert median(times) <= limit
+
+
+def test_caller_of_the_committed_batch_joins_the_waiting_one():
+    with slow_cluster() as (script, n1, _, _):
+        n1.fsm_delay = SYNC / 10
+        before = n1.raft.metrics()["appended_batches_total"]
+        n1.raft.apply(b"a").add_done_callback(lambda _: n1.raft.apply(b"again"))
+        script.run(SYNC / 2)
+        script.write(n1, b"b", b"c")
+        script.run(1)
+        assert n1.fsm.commands == [b"a", b"b", b"c", b"again"]
+        assert n1.raft.metrics()["appended_batches_total"] == before + 2
+
+
+def test_batch_does_not_wait_for_a_slow_state_machine():
+    with slow_cluster() as (script, n1, _, _):
+        n1.fsm_delay = 10 * SYNC
+        last = script.write(n1, b"measured")
+        last.result(5)
+        for command in (b"a", b"b", b"c"):
+            n1.raft.apply(command)
+            script.run(SYNC / 4)
+        script.run(2 * SYNC)
+        assert n1.raft.commit_index == last.index + 3
 
 
 @pytest.mark.parametrize("forward", [False, True])
@@ -168,7 +214,7 @@ def test_commands_behind_a_stuck_write_still_fail_as_not_applied():
         script.slow_disk(n1, 5, lasting=1)
         for command in (b"written", b"offered"):
             script.write(n1, command, forward=True)
-        script.run(0.5)
+        script.run(0.1)
         assert isinstance(script.write(n1, b"late", forward=True, timeout=1).exception(2), NotAppliedError)
         script.run(5)
         assert script.finish() == [b"written", b"offered"]
