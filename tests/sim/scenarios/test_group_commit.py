@@ -63,6 +63,7 @@ def latencies(script, kinds, sync=SYNC, syncs=40):
         pytest.param({"local": 1.8}, {"disks": (0.5, 1, 1)}, id="fast leader"),
         pytest.param({"local": 1.8}, {"disks": (1, 1, 5)}, id="one slower follower"),
         pytest.param({"forwarded": 1.9}, {"disks": (0, 1, 0)}, id="only the sender is slow"),
+        pytest.param({"local": 0.3, "forwarded": 2.05}, {"disks": (0, 1, 0)}, id="slow sender beside others"),
         pytest.param({"local": 6.9}, {"round_trip": 3.3}, id="long round trips"),
     ],
 )
@@ -152,20 +153,20 @@ def test_batch_does_not_wait_for_a_round_trip_that_exceeds_the_usual_write(round
         for server in n1, *followers:
             script.slow_disk(server, SYNC)
         last = n1.raft.last_index
-        for wait in (0.5, 0.7):
+        for wait in (0.5, 0, 0.7):
             n1.raft.apply(b"x")
             script.run(wait * SYNC)
-        assert n1.raft._state.log.last.index == last + 2
+        assert n1.raft._state.log.last.index == last + 3
 
 
 def test_wait_for_the_commit_ends_without_acknowledgments():
     with slow_cluster() as (script, n1, _, _):
         last = n1.raft.last_index
         script.isolate(n1)
-        for wait in (0.5, 4):
+        for wait in (0.5, 0, 4):
             n1.raft.apply(b"x")
             script.run(wait * SYNC)
-        assert n1.raft.last_index == last + 2
+        assert n1.raft.last_index == last + 3
 
 
 def test_reads_get_their_turn_between_full_batches_on_a_very_slow_disk():
