@@ -345,7 +345,7 @@ class OldSessionReplies(TargetedFault):
         def find() -> SimTask | None:
             return next((task for task in scheduler.tasks(leader.group) if task.name == name), None)
 
-        for _ in range(20):
+        for _ in range(100):
             before = self._response_counts.get(link, 0)
             if not script.wait(lambda: self._response_counts.get(link, 0) > before, 0.5):  # noqa: B023
                 return None
