@@ -256,9 +256,8 @@ def published() -> list[Group]:
         random,
         delayed(random, 2),
         delayed(random, 8, cases=[arrivals(1000)], seconds=1.0, warm_up=0.2),
-        replace(
-            failover(1), subjects=in_readme[:-1]
-        ),  # The server with raft-wal does not complete this group.
+        # raft-wal 0.4.0 fails to reopen its log after these kills.
+        replace(failover(1), subjects=in_readme[:-1]),
     ]
 
 
