@@ -61,7 +61,8 @@ class RecordingCluster(Cluster):
         self.watch()
 
     def _record(self, message):
-        if isinstance(message, AppendEntriesRequest):
+        # Term 0 has no leader. Any leader whose commit is overdue sends probes for that term.
+        if isinstance(message, AppendEntriesRequest) and message.term:
             self.leaders[message.term].add(message.header.id)
         elif isinstance(message, RequestVoteRequest | RequestPreVoteRequest):
             self.vote_requests[message.header.id] += 1
