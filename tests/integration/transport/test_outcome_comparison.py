@@ -41,6 +41,7 @@ def test_diverged_member_stops_and_serves_again_with_an_empty_disk(tmp_path, rol
 
         eventually(lambda: isinstance(odd.raft.failure, ReplicaDivergedError), "the member stops")
         cluster.write(among=[member.id for member in others])
+        eventually(lambda: all(m.raft.status().divergences for m in others), "a heartbeat has informed each")
         assert [d.members for member in others for d in member.raft.status().divergences] == [(odd.id,)] * 2
 
         cluster.stop(odd.id)
