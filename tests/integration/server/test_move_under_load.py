@@ -32,7 +32,8 @@ class Members:
             self.kill(id)
             self.processes[id] = subprocess.Popen(
                 [sys.executable, "-P", moving_member.__file__, self.home / id, id, way, self.addresses],
-                env={**os.environ, "PYTHONPATH": str(code)},
+                # Unbuffered output loses the rest of a long line if a signal interrupts the write.
+                env={**os.environ, "PYTHONPATH": str(code), "PYTHONUNBUFFERED": ""},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,

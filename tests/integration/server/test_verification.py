@@ -66,7 +66,9 @@ def test_the_leader_verifies_periodically_and_reports_a_state_that_differs(tmp_p
         eventually(lambda: readiness() == [200, 200, 200], "no member is known to be wrong")
 
 
-def test_a_single_server_has_nothing_to_compare(tmp_path, capsys):
+def test_a_single_server_has_nothing_to_compare(tmp_path, capsys, monkeypatch):
+    # A timeout of 0 is raised to this minimum, which must outlast a stall.
+    monkeypatch.setattr("pyraft.server.http.routes._MIN_VERIFY_SECONDS", WAIT_TIMEOUT)
     with running(tmp_path, 1) as (server,):
         assert main(["verify", "--servers", server.clients]) == 1
         assert "unchecked: there is no other member to compare it with" in capsys.readouterr().out
