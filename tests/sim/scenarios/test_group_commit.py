@@ -11,7 +11,7 @@ from statistics import median
 
 import pytest
 
-from pyraft.errors import NotAppliedError
+from pyraft.errors import NotAppliedError, OutcomeUnknownError, RaftError
 from tests.support.write_scripts import WriteScript
 
 SYNC = 0.04
@@ -145,6 +145,15 @@ def test_full_batches_keep_the_disk_busy(forward, limit):
         assert script.now - started_at < 14 * SYNC
 
 
+@pytest.mark.parametrize("limit", [{"max_append_entries": 4}, {"max_append_bytes": 45_000}])
+def test_full_requests_from_a_follower_keep_the_disk_busy(limit):
+    with slow_cluster(round_trip=0.7, **limit) as (script, _, n2, _):
+        started_at = script.now
+        futures = [n2.raft.apply(bytes(10_000), forward=True) for _ in range(40)]
+        futures[-1].result(10)
+        assert script.now - started_at < 14 * SYNC
+
+
 @pytest.mark.parametrize(
     ("round_trip", "earlier"), [(3, 1), (0.5, 0)], ids=["distant quorum", "one slow write"]
 )
@@ -194,20 +203,40 @@ def test_neither_kind_starves_the_other_and_batches_keep_their_limits(flood, lon
             assert len(batch) == 1 or (len(batch) == 2 and sum(len(entry.encoded) for entry in batch) <= 1000)
 
 
-@pytest.mark.parametrize(
-    "call",
-    [
-        pytest.param(lambda raft: raft.leadership_transfer(), id="transfer"),
-        pytest.param(lambda raft: raft.remove_server("n1"), id="removal"),
-    ],
-)
+LATER_REQUESTS = [
+    pytest.param(lambda raft: raft.leadership_transfer(), id="transfer"),
+    pytest.param(lambda raft: raft.remove_server("n1"), id="removal"),
+]
+
+
+def waiting_command(script, leader):
+    """Submit three commands, and return the last one's future while its batch waits for the first one's commit."""
+    last = leader.raft.last_index
+    for wait in (0.5, 0, 0.7):
+        command = leader.raft.apply(b"x")
+        script.run(wait * SYNC)
+    assert leader.raft.last_index == last + 1
+    return command
+
+
+@pytest.mark.parametrize("call", LATER_REQUESTS)
 def test_later_request_does_not_overtake_a_batch_that_waits_for_the_commit(call):
     with slow_cluster(round_trip=0.5) as (script, n1, _, _):
-        for _ in range(2):
-            command = n1.raft.apply(b"x")
-            script.run(SYNC / 3)
+        last = n1.raft.last_index
+        command = waiting_command(script, n1)
         call(n1.raft).result(10)
-        assert command.result(0) == 2
+        assert (command.result(0), command.index) == (3, last + 3)
+
+
+@pytest.mark.parametrize("fault", ["full", "io_error"])
+@pytest.mark.parametrize("call", LATER_REQUESTS)
+def test_request_fails_with_the_write_of_the_batch_that_it_released(call, fault):
+    with slow_cluster(round_trip=0.5) as (script, n1, _, _):
+        command = waiting_command(script, n1)
+        setattr(n1.disk.conditions, fault, 1.0)
+        assert isinstance(call(n1.raft).exception(10), RaftError)
+        # The followers may have the entry.
+        assert isinstance(command.exception(10), OutcomeUnknownError)
 
 
 def test_commands_behind_a_stuck_write_still_fail_as_not_applied():
