@@ -9,7 +9,7 @@ import pytest
 from pyraft.cli.main import main
 from pyraft.server.http import protocol
 from tests.support.browser import running_browser
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT
 from tests.support.http_clusters import running
 
 
@@ -26,6 +26,13 @@ def http_path(request):
 def specific_timeouts(monkeypatch):
     """Let an operation report its own timeout. After a stall, the route's general 504 could come first."""
     monkeypatch.setattr("pyraft.server.http.messages._GRACE_SECONDS", WAIT_TIMEOUT)
+
+
+@pytest.fixture
+def patient_probes(monkeypatch):
+    """Let the probes for the members' features outlast a stall, because a late response counts as silence."""
+    for module in ("survey", "migrations", "versions.vetting", "calls.first_session"):
+        monkeypatch.setattr(f"pyraft.server.gateway.{module}.PROBE_TIMEOUT", STABLE_TIMEOUT)
 
 
 @pytest.fixture

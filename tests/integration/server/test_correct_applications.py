@@ -26,7 +26,7 @@ def seeds(*default):
 
 
 @pytest.fixture
-def start(seed, tmp_path, monkeypatch):
+def start(seed, tmp_path, monkeypatch, patient_probes):
     def start(size, code=None):
         rng = Random(seed)
         release = draw_first_release(rng, is_sqlite=seed % 5 == 4)

@@ -65,9 +65,10 @@ class MixedCluster(Cluster):
 
 
 @pytest.fixture
-def mixed(monkeypatch):
+def mixed(monkeypatch, patient_probes):
     # On a busy machine, a slow response would count as silence.
     monkeypatch.setattr("pyraft.core.coordination.session_support._TIMEOUT", STABLE_TIMEOUT)
+    monkeypatch.setattr("pyraft.core.coordination.session_support._PLAIN_TIMEOUT", STABLE_TIMEOUT)
     with MixedCluster().start() as cluster:
         cluster.elect("n1")
         cluster.members["n1"].raft.barrier().result(WAIT_TIMEOUT)
@@ -112,7 +113,9 @@ def test_the_refusal_ends_with_its_evidence(mixed, change):
     assert mixed.open_session()
 
 
-def test_a_member_that_never_responds_delays_the_first_session_but_reorders_nothing(mixed):
+def test_a_member_that_never_responds_delays_the_first_session_but_reorders_nothing(mixed, monkeypatch):
+    for name in ("_TIMEOUT", "_PLAIN_TIMEOUT"):
+        monkeypatch.setattr(f"pyraft.core.coordination.session_support.{name}", 0.25)
     leader, is_over = mixed.gateways["n1"], threading.Event()
     mixed.members["n3"].raft._node._channels[-1].rpc.handler = lambda _: is_over.wait(WAIT_TIMEOUT)
     first, second = leader.apply(PUT, ttl=60), leader.apply(PUT)

@@ -85,7 +85,7 @@ def test_leader_ignores_a_preferred_form_of_a_later_release(client):
 
 
 @pytest.mark.parametrize("supported", [3, 4])
-@pytest.mark.usefixtures("upgraded_cluster")
+@pytest.mark.usefixtures("upgraded_cluster", "patient_probes")
 def test_limit_raises_the_version_as_far_as_the_members_allow(tmp_path, monkeypatch, supported):
     monkeypatch.setattr("pyraft.server.gateway.survey.MAX_VERSION", supported)
     with running(tmp_path, size=2) as servers, Client(servers[0].clients, timeout=WAIT_TIMEOUT) as client:

@@ -24,7 +24,7 @@ from tests.support.http_clusters import agreed_leader, any_follower, running, se
 from tests.support.ports import free_ports
 from tests.support.prices import Cents, Euros, SqlCents, SqlEuros, call, cli, deployed
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes")]
 both_kinds = pytest.mark.parametrize(("old", "new"), [(Euros, Cents), (SqlEuros, SqlCents)])
 
 

@@ -101,6 +101,7 @@ def test_a_dry_run_rejects_a_server_of_another_cluster(server, tmp_path, capsys)
     assert "another cluster answers" in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("patient_probes")
 def test_a_server_without_the_clusters_state_machine_is_rejected(tmp_path, capsys):
     class Custom(Replicated):
         pass

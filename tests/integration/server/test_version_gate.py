@@ -53,6 +53,7 @@ def test_idle_new_cluster_takes_the_highest_version():
         assert versions(sim) == {MAX_VERSION}
 
 
+@pytest.mark.usefixtures("patient_probes")
 def test_first_command_of_a_new_cluster_is_applied_at_the_highest_version(tmp_path):
     with running(tmp_path) as servers, Client(servers[0].clients, timeout=WAIT_TIMEOUT) as client:
         client.put("a", b"1").result()
