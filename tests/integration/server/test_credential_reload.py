@@ -27,6 +27,13 @@ def status(server, token):
     return send_http(server, "GET", "/v1/keys", Authorization=f"Bearer {token}").status
 
 
+def replace_text(file, text):
+    """Replace the file in one step. The server would report a file that stays empty during a stall."""
+    draft = file.with_suffix(".new")
+    draft.write_text(text)
+    draft.replace(file)
+
+
 def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, caplog):
     file = tmp_path / "tokens"
     file.write_text(line("ann") + line("bob"))
@@ -37,7 +44,7 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, ca
             watch.sendall(b"GET /v1/watch HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer bob\r\n\r\n")
             assert watch.recv(1 << 16).startswith(b"HTTP/1.1 200")
 
-            file.write_text(line("ann") + line("cyd", "write"))
+            replace_text(file, line("ann") + line("cyd", "write"))
             eventually(lambda: status(server, "cyd") == 200, "the new token is accepted")
             assert [status(server, name) for name in ("ann", "bob")] == [200, 401]
             assert send_http(server, "PUT", "/v1/keys/a", b"1", Authorization="Bearer ann").status == 403
@@ -47,7 +54,7 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, ca
                 received += watch.recv(1 << 16)
             assert b"secret" not in received
 
-        file.write_text("ann may read\n")
+        replace_text(file, "ann may read\n")
         eventually(lambda: "the previous tokens remain in effect" in caplog.text, "the error is logged")
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 401, 200]
         (message,) = [one for one in caplog.records if "the previous tokens remain in effect" in one.message]

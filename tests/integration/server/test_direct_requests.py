@@ -306,13 +306,20 @@ def test_large_responses_wait_for_a_slow_reader(server):
 
 
 def test_idle_timeout_spares_a_request_in_progress(server, monkeypatch):
-    monkeypatch.setattr(server._http.config, "timeout_keep_alive", EXPIRING_TIMEOUT)
+    def expire(accepted):
+        accepted.timeout_keep_alive = 0
+        accepted._idle_timer.cancel()
+        accepted._close_if_idle()
+
     writes = hold(server, monkeypatch)
     with Connection(server) as connection:
         connection.send(request("GET", "/v1/keys/missing"))
         assert connection.response()[0] == 404
         connection.send(request("PUT", "/v1/keys/held"))
-        eventually(lambda: writes and connection.protocol._idle_timer is None, "the timer has fired")
+        eventually(lambda: writes, "the write is submitted")
+        accepted = connection.protocol
+        accepted.loop.call_soon_threadsafe(expire, accepted)
+        eventually(lambda: accepted._idle_timer is None, "the timer has fired")
         writes[0].set_result(7)
         assert connection.response()[0] == 204
         assert connection.file.read() == b"", "the connection is closed once it is idle"
@@ -337,10 +344,10 @@ def test_shutdown_lets_a_request_finish_and_cancels_one_that_does_not(tmp_path, 
         eventually(lambda: writes, "the first write is submitted")
         stuck.send(request("PUT", "/v1/keys/held?timeout=60"))
         eventually(lambda: len(writes) == 2, "the second write is submitted")
-        cycle = quick.protocol.cycle
+        shutdown = quick.protocol.shutdown
+        # The event loop completes the write, because this thread could miss the grace period.
+        monkeypatch.setattr(quick.protocol, "shutdown", lambda: (shutdown(), writes[0].set_result(7)))
         server._http.should_exit = True
-        eventually(lambda: not cycle.keep_alive, "the shutdown has begun")
-        writes[0].set_result(7)
         assert (quick.response()[0], quick.headers["connection"]) == (204, "close")
         assert stuck.file.read() == b""
 
