@@ -7,12 +7,14 @@ input names a request, and gets one line of JSON.
 import json
 import sys
 
-from pyraft import FSM, Raft
+from pyraft import FSM, Config, Raft
 from pyraft.errors import RaftError
 from pyraft.server import Server
 from pyraft.store import Sessions
 
 TIMEOUT = 30
+STABLE = Config(heartbeat_timeout=2.0, election_timeout=2.0, leader_lease_timeout=2.0)
+"""Timers that outlast a stall. A released member cannot import them from the other test helpers."""
 
 
 class Journal(FSM):
@@ -41,6 +43,9 @@ def respond(raft, server, journal, request):
             return server.client().apply(item.encode()).result()
         case ["items"]:
             return raft.read(lambda _: list(journal.items), timeout=TIMEOUT).result()
+        case ["campaign"]:
+            raft.campaign().result(TIMEOUT)
+            return raft.leader_id is not None
         case ["lead", id]:
             return raft.leader_id == id or raft.leadership_transfer(id).result(TIMEOUT)
         case ["verify"]:
@@ -53,11 +58,14 @@ def respond(raft, server, journal, request):
 
 def main(directory, id, way, members):
     journal, members = Journal(), json.loads(members)
-    options = {"id": id, "address": members[id], "bootstrap": members}
+    options = {"id": id, "address": members[id], "bootstrap": members, "config": STABLE}
     if way == "server":
         member = Server(directory, clients="127.0.0.1:0", fsm=journal, **options)
     else:
         member = Raft.open(directory, fsm=Sessions(journal) if way == "sessions" else journal, **options)
+    # A member whose response is late is assumed to have sessions. The releases lack this check.
+    if check := sys.modules.get("pyraft.core.coordination.session_support"):
+        check._TIMEOUT = check._PLAIN_TIMEOUT = STABLE.heartbeat_timeout
     with member:
         for line in sys.stdin:
             try:

@@ -49,6 +49,10 @@ class Members:
             print(*request, file=self.processes[id].stdin, flush=True)
             return json.loads(self.processes[id].stdout.readline())
 
+    def campaign(self):
+        """Hold the first election without waiting for a timeout."""
+        eventually(lambda: self.ask("n1", "campaign") is True, "a leader is elected", pause=0.2)
+
     def elect(self, leader):
         self.ask(leader, "items")  # A transfer to a member that is still starting would only time out.
         eventually(lambda: [self.ask(id, "lead", leader) for id in IDS] == [True] * 3, f"{leader} leads")
@@ -78,6 +82,7 @@ def test_a_move_under_load_applies_each_write_once_and_in_order(members):
 
     for id in IDS:
         members.start(id, "plain")
+    members.campaign()
     with ThreadPoolExecutor(3) as pool:
         writers = [pool.submit(write, id) for id in IDS]
         try:
@@ -110,6 +115,7 @@ def test_a_released_member_is_compared_and_blocks_only_while_it_lacks_sessions(m
     members.start("n1", "server")
     members.start("n2", "server", code_of(release))
     members.start("n3", "plain", code_of(release))
+    members.campaign()
     members.elect("n1")
     assert members.ask("n1", "verify") == [IDS, None]
     assert "on n3 has no sessions" in members.ask("n2", "client", "early")["error"]

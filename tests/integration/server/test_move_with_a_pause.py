@@ -6,7 +6,7 @@ from pyraft import Raft
 from pyraft.server import Server
 from pyraft.store import SqliteFSM, command, encode_call
 from pyraft.store.versions import SQLITE_CALLS
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually, settle
 from tests.support.ports import free_addresses
 
 
@@ -24,11 +24,18 @@ def test_a_move_with_paused_writes_keeps_the_database_and_warns_on_each_member(t
 
         def start(create, id, **options):
             member = create(
-                tmp_path / id, id=id, address=members[id], bootstrap=members, fsm=Visits(), **options
+                tmp_path / id,
+                id=id,
+                address=members[id],
+                bootstrap=members,
+                fsm=Visits(),
+                config=config(),
+                **options,
             )
             return stack.enter_context(member)
 
         rafts = {id: start(Raft.open, id) for id in members}
+        settle(rafts.values())
         assert rafts["n1"].apply(encode_call(Visits.add), WAIT_TIMEOUT, forward=True).result() == 1
         for raft in rafts.values():
             raft.read_index(WAIT_TIMEOUT).result()
