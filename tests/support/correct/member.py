@@ -3,7 +3,7 @@
 import os
 
 from pyraft.server import Server
-from tests.support.clusters import WAIT_TIMEOUT, config
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, config
 from tests.support.project import PROJECT
 from tests.support.serve_processes import Process
 
@@ -37,7 +37,8 @@ class Member:
             address=addresses[self.id],
             clients=self.clients,
             bootstrap=addresses,
-            config=config(self._timeout),
+            # An election would fail a verification or a restore. Clusters of subprocesses run neither.
+            config=config(STABLE_TIMEOUT if len(addresses) > 1 else self._timeout),
             fsm=module.App(),
             hold_migrations=True,
         )

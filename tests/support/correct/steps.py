@@ -9,7 +9,7 @@ from contextlib import closing, redirect_stderr, redirect_stdout
 
 from pyraft import Client
 from pyraft.cli.main import main
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, elect, eventually
 from tests.support.correct.application import BONUS, draw_class_version, draw_edit, source_of
 from tests.support.correct.idioms import SCHEMA
 from tests.support.correct.member import Member
@@ -37,8 +37,7 @@ class Operator:
         self.members = [Member(root, id, free_ports(1)[0], ports, code) for id in ports]
 
     def start(self):
-        for member in self.members:
-            member.start(self.module)
+        self._start(self.members, self.module)
         self.use()
         self.back_up()
 
@@ -142,8 +141,13 @@ class Operator:
             member.stop(crash)
         if len(members) < len(self.members) and self.rng.random() < 0.3:
             self.use(is_rolling=True)
+        self._start(members, module)
+
+    def _start(self, members, module):
         for member in members:
             member.start(module)
+        if all(member.server for member in self.members):
+            elect(member.server.raft for member in self.members)
 
     def _migrate(self):
         if pending := len(self.release) - self.class_version:
