@@ -120,14 +120,18 @@ def test_update_propagates_errors_from_its_function(store):
     with pytest.raises(ConfigError, match="bytes"):
         store.update("u", lambda old: "text").result()
     with pytest.raises(WouldDeadlockError):
-        store.update("u", lambda old: store.get("u").result().value).result()
+        # Updates take turns on one thread, so the inner one cannot be done yet.
+        store.update("u", lambda old: store.update("u", lambda old: old).result(WAIT_TIMEOUT)).result()
 
 
 def test_coroutine_can_await_but_must_not_block(store):
     async def main():
         revision = await store.put("async", b"1")
+        may_finish = threading.Event()  # A future that is already done returns its result anywhere.
+        pending = store.update("async", lambda old: may_finish.wait(WAIT_TIMEOUT) and b"2")
         with pytest.raises(WouldDeadlockError, match="await"):
-            store.put("async", b"2").result()
+            pending.result()
+        may_finish.set()
         found = await asyncio.gather(*(store.get("async") for _ in range(20)))
         assert {entry.revision for entry in found} >= {revision} or found[0].revision > revision
         async for changes in store.watch("async"):

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
@@ -49,8 +49,8 @@ sys.exit()
 
 
 def test_exit_reports_writes_that_were_not_sent():
-    program = """
-client = Client(address, timeout=0.3)
+    program = f"""
+client = Client(address, timeout={EXPIRING_TIMEOUT})
 futures = [client.put(key, b"") for key in "abc"]
 """
     (port,) = free_ports(1)

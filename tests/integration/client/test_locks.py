@@ -318,7 +318,7 @@ def test_unavailable_cluster_is_not_reported_as_a_taken_lock(tmp_path):
     with running(tmp_path, size=1) as (server,), Client(server.clients) as holder:
         holder.lock("taken").acquire().result()
         with Client(server.clients, timeout=EXPIRING_TIMEOUT) as client:
-            waiting = client.lock("taken").acquire(timeout=STABLE_TIMEOUT)
+            waiting = client.with_timeout(WAIT_TIMEOUT).lock("taken").acquire(timeout=STABLE_TIMEOUT)
             eventually(lambda: client._grants._waiting, "the request is in the wait queue")
             client._context.session._transport.request = refuse_request
             with pytest.raises(ClusterUnavailableError):

@@ -11,6 +11,7 @@ from pyraft.client.http import transport
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.lossy_proxy import LossyProxy
+from tests.support.ports import free_addresses
 
 pytestmark = pytest.mark.slow
 
@@ -56,8 +57,7 @@ def test_an_upload_leaves_a_silent_member_in_time(proxies):
 def test_an_unreachable_member_does_not_get_every_keepalive(proxies, monkeypatch):
     monkeypatch.setattr("pyraft.client.session._UPLOAD_SHARE", 0.01)
     proxies[0].rate = 20_000
-    proxies[1].close()
-    with Client([proxy.address for proxy in proxies], follow=False, ttl=4, timeout=6) as client:
+    with Client([proxies[0].address, *free_addresses(1)], follow=False, ttl=4, timeout=6) as client:
         hold = client.lock("lock").acquire().result()
         assert client.put("key", VALUE).exception()
         hold.check()

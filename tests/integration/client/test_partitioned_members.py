@@ -86,7 +86,6 @@ def test_watch_and_lock_waiter_fail_over_from_a_removed_member(servers, role):
 
 
 def test_watch_fails_over_from_a_member_that_knows_the_leader_but_cannot_catch_up(servers, monkeypatch):
-    monkeypatch.setattr(watching, "_CONTACT_TIMEOUT", 0.5)
     client, _ = listener_at(servers, "follower")
     is_stuck, may_continue = threading.Event(), threading.Event()
 
@@ -99,6 +98,7 @@ def test_watch_fails_over_from_a_member_that_knows_the_leader_but_cannot_catch_u
         assert next(watch).puts == {}
         stuck = next(one for one in servers if one._app.gateway.requests.watchers)
         healthy = next(one for one in servers if one is not stuck)
+        monkeypatch.setattr(watching, "_CONTACT_TIMEOUT", 0.5)  # Any earlier, a stall could move the watch.
         stuck.fsm.fsm.subscribe(block_the_state_machine)
         send_http(healthy, "PUT", "/v1/keys/other", b"1")
         assert is_stuck.wait(WAIT_TIMEOUT)

@@ -26,6 +26,8 @@ def test_only_linearizable_reads_move_to_the_leader(tmp_path, monkeypatch):
         assert client.get("x", **options).result(WAIT_TIMEOUT) is None
         return asked[-1]
 
+    # An attempt that timed out would move the reads to another member.
+    monkeypatch.setattr("pyraft.client.reads._MIN_ATTEMPT_TIMEOUT", 5.0)
     monkeypatch.setattr(SocketTransport, "request", record)
     with running(tmp_path) as servers:
         leader = eventually(

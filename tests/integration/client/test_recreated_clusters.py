@@ -9,9 +9,15 @@ import pytest
 
 from pyraft import Client, SessionEndedError
 from pyraft.server import Server
-from tests.support.clusters import SINGLE_SERVER_TIMEOUT, STABLE_TIMEOUT, WAIT_TIMEOUT, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
+
+QUIET_TTL = 600
+"""A TTL with which no keepalive tells a client of the new cluster before the test does.
+
+Old and new clients share it, because different TTLs would be enough to tell their sessions apart.
+"""
 
 
 @pytest.fixture
@@ -39,11 +45,11 @@ def test_old_client_does_not_use_a_new_session_with_the_same_id(start, tmp_path)
     with start() as server:
         for number in range(10):
             send_http(server, "PUT", f"/v1/keys/old/{number}", b"")
-        old = Client(server.clients, timeout=WAIT_TIMEOUT)
+        old = Client(server.clients, ttl=QUIET_TTL, timeout=WAIT_TIMEOUT)
         old.put("old", b"").result()
         session = old._context.session.id
     shutil.rmtree(tmp_path / "n1")
-    with start() as server, old, Client(server.clients, timeout=WAIT_TIMEOUT) as new:
+    with start() as server, old, Client(server.clients, ttl=QUIET_TTL, timeout=WAIT_TIMEOUT) as new:
         while send_http(server, "GET", "/v1/keys").json["index"] < session - 1:
             send_http(server, "POST", "/v1/keys/count")
         new.put("first", b"new").result()
@@ -63,11 +69,11 @@ def test_closing_an_old_client_does_not_release_a_new_clients_lock(start, tmp_pa
     with start() as server:
         for number in range(10):
             send_http(server, "PUT", f"/v1/keys/old/{number}", b"")
-        old = Client(server.clients, timeout=WAIT_TIMEOUT)
+        old = Client(server.clients, ttl=QUIET_TTL, timeout=WAIT_TIMEOUT)
         old.put("old", b"").result()
         session = old._context.session.id
     shutil.rmtree(tmp_path / "n1")
-    with start() as server, Client(server.clients, timeout=WAIT_TIMEOUT) as new:
+    with start() as server, Client(server.clients, ttl=QUIET_TTL, timeout=WAIT_TIMEOUT) as new:
         while send_http(server, "GET", "/v1/keys").json["index"] < session - 1:
             send_http(server, "POST", "/v1/keys/count")
         with new.lock("report") as hold:
@@ -79,12 +85,13 @@ def test_closing_an_old_client_does_not_release_a_new_clients_lock(start, tmp_pa
 def test_releasing_an_old_hold_does_not_release_a_new_one(start, tmp_path):
     """Tickets are log indexes too, so both holds have the same ticket, client and lock name."""
     with start() as server:
-        client = Client(server.clients, ttl=STABLE_TIMEOUT, timeout=WAIT_TIMEOUT)
+        client = Client(server.clients, ttl=QUIET_TTL, timeout=WAIT_TIMEOUT)
         for number in range(10):
             send_http(server, "PUT", f"/v1/keys/old/{number}", b"")
         first = client.lock("report").acquire().result()
     shutil.rmtree(tmp_path / "n1")
     with start() as server, client:
+        client._context.session.request_keepalive()
         first.lost.result(WAIT_TIMEOUT)
         while send_http(server, "GET", "/v1/keys").json["index"] < first._ticket - 2:
             send_http(server, "POST", "/v1/keys/count")

@@ -233,13 +233,15 @@ def test_mapping_raises_the_error_that_ended_its_watch():
     def answer(method, path, body):
         sent.append(path)
         if len(sent) > 1:
+            was_read.wait(WAIT_TIMEOUT)
             return 401, b'{"error": "unknown token"}'
         return 200, b'data: {"index": 7, "whole": true, "puts": [], "deletes": [], "more": false}\n\n'
 
-    sent = []
+    sent, was_read = [], threading.Event()
     with Mock(answer).running() as place, Client(place, follow=False) as client:
         table = client.mapping("settings/")
         assert len(table) == 0
+        was_read.set()
         eventually(lambda: table._cache._is_ended, "the watch has failed permanently")
         with pytest.raises(NotAppliedError, match="unknown token"):
             len(table)
@@ -356,8 +358,9 @@ def test_pending_reads_fail_when_the_client_stops_waiting_for_them():
 
 def test_close_waits_only_one_timeout_for_blocked_update_functions():
     is_over = threading.Event()
-    client = Client.over(EmptyStoreTransport, ClientRuntime(), timeout=0.5)
+    client = Client.over(EmptyStoreTransport, ClientRuntime(), timeout=WAIT_TIMEOUT)
     updates = [client.update("x", lambda old: is_over.wait() and old) for _ in range(100)]
+    client._context.timeout = client._context._longest_timeout = 0.5  # The reads must not time out.
     try:
         assert in_thread(client.close)() is None
         assert not updates[-1].done()
