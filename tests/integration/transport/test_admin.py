@@ -94,6 +94,7 @@ class NullHandler:
 def controlled(raft, **options):
     transport = GrpcTransport("127.0.0.1:0", **{"admin": True, **options})
     client = Client(transport.local_address)
+    client.service = transport._admin
     try:
         if raft is not None:
             transport.attach(raft)
@@ -269,7 +270,9 @@ def test_canceled_await_calls_free_their_slots(raft, client, monkeypatch):
             return True
         return False
 
-    eventually(is_rejected, "both calls are pending")
+    # Polling with a third call could take the slot of one of these two.
+    eventually(lambda: client.service._calls == 2, "both calls are pending")
+    assert is_rejected()
     for call in waiting:
         call.cancel()
     eventually(lambda: not is_rejected(), "the canceled calls free their slots")

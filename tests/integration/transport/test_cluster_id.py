@@ -16,7 +16,7 @@ from pyraft.raft import RaftInternals
 from pyraft.testing.conformance.fields import samples
 from pyraft.transport import BytesTransport, GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
 from pyraft.transport.base import OtherClusterError
-from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config, eventually
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Recorder, config, eventually, settle
 
 
 class NamedTransport(BytesTransport):
@@ -53,13 +53,13 @@ def start(tmp_path):
         """Start the server "cluster.id". An n1 founds its cluster, and the others wait to be added."""
         id, transport = name.partition(".")[2], transports[kind](name)
         options = {"bootstrap": {id: transport.local_address}} if id == "n1" else {}
-        settings = config(SINGLE_SERVER_TIMEOUT if id == "n1" else 5.0, trailing_logs=0)
+        settings = config(STABLE_TIMEOUT if id == "n1" else 5.0, trailing_logs=0)
         raft = Raft.open(
             tmp_path / name, id=id, fsm=Recorder(), transport=transport, config=settings, **options
         )
         stack.enter_context(raft)
         if id == "n1":
-            raft.wait_for_leader(WAIT_TIMEOUT)
+            settle([raft])
             raft.apply(b"first").result(WAIT_TIMEOUT)
         return raft
 

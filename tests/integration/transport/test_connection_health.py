@@ -11,7 +11,7 @@ from pyraft import NotDeliveredError, Server, TransportError
 from pyraft.messages import AppendEntriesRequest, AskRequest, AskResponse
 from pyraft.transport import GrpcTransport, TcpTransport, _health
 from pyraft.transport._dual import DualTransport
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.rpcs import HEADER, VOTE, answer_to, append
 
@@ -98,12 +98,15 @@ def test_connections_that_are_lost_in_use_do_not_cost_a_timeout_each(link, messa
 
 
 @pytest.mark.parametrize("method", ["pipeline", "_pipeline_for_reads"])
-def test_an_idle_pipeline_fails_only_if_its_connection_is_lost(link, always_idle, method):
+def test_an_idle_pipeline_fails_only_if_its_connection_is_lost(link, always_idle, method, monkeypatch):
+    monkeypatch.setattr(_health, "PROBE_SECONDS", WAIT_TIMEOUT)
     pipeline = link.pipeline(method)
     assert [link.exchange(pipeline, number).last_log for number in range(3)] == [0, 1, 2]
     link.proxy.lose_connections()
 
-    assert "no response to a probe" in str(link.exchange(pipeline))
+    with monkeypatch.context() as patch:
+        patch.setattr(_health, "PROBE_SECONDS", 0.1)
+        assert "no response to a probe" in str(link.exchange(pipeline))
     assert link.exchange(link.pipeline(method)).success
 
 
@@ -119,7 +122,8 @@ def test_a_pipeline_that_was_lost_in_use_is_reopened_on_a_new_connection(link, m
     assert link.exchange(link.pipeline()).success
 
 
-def test_a_slow_handler_does_not_fail_a_pipeline(link, always_idle):
+def test_a_slow_handler_does_not_fail_a_pipeline(link, always_idle, monkeypatch):
+    monkeypatch.setattr(_health, "PROBE_SECONDS", EXPIRING_TIMEOUT)
     pipeline = link.pipeline()
     link.exchange(pipeline)
     pipeline.send(SLOW_APPEND)
@@ -131,12 +135,19 @@ def test_a_slow_handler_does_not_fail_a_pipeline(link, always_idle):
 
 
 def test_a_link_that_becomes_slow_costs_one_connection_and_no_request(link, always_idle, monkeypatch):
+    def probe_timeout(round_trip_s):
+        """Extend a timeout that is long enough for the link, so that it also outlasts a stall."""
+        seconds = _health.probe_timeout(round_trip_s)
+        return WAIT_TIMEOUT if seconds > 2 * link.proxy.delay else seconds
+
+    for module in ("_tcp.client", "_grpc.channels"):
+        monkeypatch.setattr(f"pyraft.transport.{module}.probe_timeout", probe_timeout)
     with ThreadPoolExecutor() as pool:
         poll = pool.submit(link.call, POLL)
         eventually(lambda: link.held)
         link.call(COMMAND)
-        monkeypatch.setattr(_health, "PROBE_SECONDS", 0.45)
-        link.proxy.delay, before = 0.5, link.proxy.accepted
+        monkeypatch.setattr(_health, "PROBE_SECONDS", 0.1)
+        link.proxy.delay, before = 0.25, link.proxy.accepted
 
         assert [link.call(COMMAND) for _ in range(3)] == [DONE] * 3
 

@@ -101,7 +101,8 @@ ROOT = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="needs SIGSTOP")
-def test_frozen_peer_keeps_its_pipeline_and_is_reached_again_after_it_resumes(make):
+def test_frozen_peer_keeps_its_pipeline_and_is_reached_again_after_it_resumes(make, monkeypatch):
+    monkeypatch.setattr("pyraft.transport._health.PROOF_SECONDS", 1000.0)
     server = subprocess.Popen(
         [sys.executable, "-c", FROZEN_SERVER.format(root=ROOT)],
         stdin=subprocess.PIPE,
@@ -120,6 +121,8 @@ def test_frozen_peer_keeps_its_pipeline_and_is_reached_again_after_it_resumes(ma
         server.send_signal(signal.SIGSTOP)
         os.waitpid(server.pid, os.WUNTRACED)  # its threads may keep running briefly after the signal
         pipeline.send(append(2))
+        # After a timeout, the pipeline would first probe the frozen peer.
+        eventually(lambda: pipeline._in_flight, "the request is sent")
         for request in (VOTE, append(3)) * 2:
             with pytest.raises(TransportError, match="no response"):
                 transport.call(peer, request, 0.05)

@@ -155,10 +155,14 @@ def test_delay_applies_in_each_direction(network, servers):
 
 
 def test_partition_drops_messages_in_flight(network, servers):
-    network.delay(0.05)
+    is_partitioned = threading.Event()
+    servers["n3"]._handler.receive = lambda rpc: is_partitioned.wait(10)
+    network.delay(0.001)
+    Stream(servers, dst="n3").pipeline.send(append(1))  # This holds up the thread that delivers all messages.
     stream = Stream(servers)
     stream.pipeline.send(append(1))
-    network.partition(["n1"])
+    network.partition(["n2"])
+    is_partitioned.set()
     assert "was lost" in str(stream.next())
     assert not servers["n2"]._handler.threads
 

@@ -41,7 +41,7 @@ from pyraft.transport._tcp import requests as tcp_requests
 from pyraft.transport._tcp import server as tcp_server
 from pyraft.transport._tcp import values as tcp_values
 from tests.support.certificates import make_tls
-from tests.support.clusters import EXPIRING_TIMEOUT, eventually
+from tests.support.clusters import EXPIRING_TIMEOUT, STABLE_TIMEOUT, eventually
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.rpcs import (
     GRANTED,
@@ -525,10 +525,10 @@ def test_pipeline_to_an_unresponsive_peer_times_out(make, silent):
 
 @pytest.mark.slow
 def test_pipeline_on_a_narrow_link_outlasts_the_timeout_while_heartbeats_succeed(make):
-    client, events = make(timeout=1), SimpleQueue()
+    client, events = make(timeout=STABLE_TIMEOUT), SimpleQueue()
     with closing(LossyProxy(make(Answering()).local_address)) as proxy:
         peer, proxy.rate = Server("b", proxy.address), 50_000
-        client.pipeline(peer, events.put, events.put).send(append(1, 100_000))
+        client.pipeline(peer, events.put, events.put).send(append(1, 150_000))
         eventually(lambda: client.call(peer, AppendEntriesRequest(HEADER, 7), 10) and not events.empty())
         assert isinstance(events.get(), AppendEntriesResponse)
 
