@@ -7,7 +7,7 @@ import logging
 import time
 from tempfile import TemporaryDirectory
 
-from pyraft import FSM, Config, OutcomeUnknownError, Raft, RaftState
+from pyraft import FSM, OutcomeUnknownError, Raft, RaftState
 from pyraft.transport import InmemNetwork, InmemTransport
 
 
@@ -34,7 +34,6 @@ def wait_for_leader(rafts):
 
 logging.getLogger("pyraft").setLevel(logging.ERROR)  # hide the warnings that the partition causes
 network = InmemNetwork()  # an in-memory network, which can be partitioned
-config = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
 counters = {name: Counter() for name in ("n1", "n2", "n3")}
 data_dir = TemporaryDirectory()
 rafts = [
@@ -44,32 +43,33 @@ rafts = [
         fsm=counter,
         bootstrap={member: member for member in counters},
         transport=InmemTransport(network, name),
-        config=config,
     )
     for name, counter in counters.items()
 ]
 for raft in rafts:
     raft.start()
+for raft in rafts:  # a new cluster tolerates a failure only once every server has caught up
+    raft.read_index(timeout=30).result()
 
 old_leader = wait_for_leader(rafts)
 name = old_leader.status().id
 print("leader:", name)
-print("counter:", old_leader.apply(b"5").result(timeout=5))
+print("counter:", old_leader.apply(b"5").result(timeout=30))
 
 network.partition([name])
 print("partitioned:", name)
 isolated_write = old_leader.apply(b"1000")  # the old leader does not know yet that it has lost quorum
 new_leader = wait_for_leader([raft for raft in rafts if raft is not old_leader])
 print("new leader:", new_leader.leader_id)
-print("counter:", new_leader.apply(b"2").result(timeout=5))
+print("counter:", new_leader.apply(b"2").result(timeout=30))
 try:
-    print("counter:", isolated_write.result(timeout=5))
+    print("counter:", isolated_write.result(timeout=30))
 except OutcomeUnknownError as error:
     print(f"write sent to {name} during the partition:", type(error).__name__)
 
 network.heal()
 for raft in rafts:
-    raft.wait_applied(new_leader.barrier().result(timeout=5), timeout=5)
+    raft.wait_applied(new_leader.barrier().result(timeout=30), timeout=30)
 print("all servers:", {name: counter.value for name, counter in counters.items()})
 for raft in rafts:
     raft.shutdown().result()

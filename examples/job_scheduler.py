@@ -59,6 +59,8 @@ def main(port: int) -> None:
         client = stack.enter_context(Client(addresses, timeout=60))
         jobs = client.queue("jobs")
 
+        for server in servers.values():  # a new cluster tolerates a failure only once all have caught up
+            server.raft.read_index(timeout=30).result()
         leader = servers["n1"].raft.wait_for_leader(timeout=30).id
         submitted = [jobs.put(b"page %02d" % number) for number in range(1, PAGES + 1)]
         servers[leader].stop()  # the client retries pending requests, and the servers deduplicate them
@@ -69,8 +71,9 @@ def main(port: int) -> None:
         for name in ("worker-1", "worker-2"):
             workers[name] = subprocess.Popen([sys.executable, __file__, "work", name, addresses])
             stack.callback(workers[name].kill)
-        while [holder.note for holder in client.lock("printer").holders().result()] != [b"worker-1"]:
-            time.sleep(0.01)
+            # Waiting before worker-2 starts keeps it from taking all the jobs.
+            while [holder.note for holder in client.lock("printer").holders().result()] != [b"worker-1"]:
+                time.sleep(0.01)
         workers["worker-1"].kill()
         print("killed worker-1 while it held the printer lock")
 

@@ -34,7 +34,7 @@ def start(name, bootstrap=None):
         fsm=books[name],
         bootstrap=bootstrap,
         transport=InmemTransport(network, name),  # in memory instead of TCP
-        config=Config(leader_lease_timeout=1.0, trailing_logs=0),
+        config=Config(heartbeat_timeout=2.0, election_timeout=2.0, trailing_logs=0),
     )
     raft.start()
     return raft

@@ -89,6 +89,8 @@ def run(options: argparse.Namespace, screen: Screen, folder: Path) -> list[str]:
         screen.show(ClusterPanel(cluster, monitor, clients))
         monitor.start()
         monitor.wait_for_leader(ELECTION_TIMEOUT)
+        for server in cluster.servers.values():
+            server.entries()  # a new cluster tolerates a failure only once every server has caught up
         clients.start()
         faults = Faults(cluster, monitor, clients, screen.event, options.seconds)
         inject_faults(faults, options.quick)

@@ -19,7 +19,7 @@ from types import ModuleType
 import pytest
 
 from pyraft import Entry, Log, LogType
-from tests.support.clusters import eventually
+from tests.support.clusters import STABLE_TIMEOUT, eventually
 from tests.support.ports import free_base
 from tests.support.project import PROJECT
 
@@ -102,6 +102,14 @@ def test_cluster_lifecycle_with_snapshot_membership_changes_and_transfer(tmp_pat
 # key_value_server.py
 
 SERVER = PROJECT / "examples" / "key_value_server.py"
+STABLE_SERVER = f"""
+import functools, runpy
+from pyraft import Config, Raft
+
+config = Config(heartbeat_timeout={STABLE_TIMEOUT}, election_timeout={STABLE_TIMEOUT})
+Raft.open = functools.partial(Raft.open, config=config)
+runpy.run_path({str(SERVER)!r}, run_name="__main__")
+"""
 
 
 def test_value_with_unicode_line_breaks_survives_snapshot():
@@ -170,7 +178,16 @@ def test_asyncio_server_handles_100_clients_and_follower_reads(tmp_path):
     base = free_base()
     servers = [
         subprocess.Popen(
-            [sys.executable, str(SERVER), name, "--port", str(base), "--data", str(tmp_path / "data")],
+            [
+                sys.executable,
+                "-c",
+                STABLE_SERVER,
+                name,
+                "--port",
+                str(base),
+                "--data",
+                str(tmp_path / "data"),
+            ],
             env=environment(tmp_path),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
