@@ -224,6 +224,18 @@ class Cluster:
         for member in by:
             member.request("bootstrap", servers=[self.entry(other) for other in self.members.values()])
 
+    def settle(self) -> Member:
+        """Start a new cluster for a test that relies on its leader, and return that Python server."""
+        for member in self.members.values():
+            member.settings["timeout"] = clusters.STABLE_TIMEOUT
+        self.start()
+        python = self.of("py")
+        self.bootstrap(python)
+        python.request("campaign")
+        self.write(1)
+        self.converge()
+        return self.lead(python)
+
     def entry(self, member: Member, suffrage: str = "Voter") -> dict[str, str]:
         return {"id": member.id, "address": member.address, "suffrage": suffrage}
 

@@ -178,11 +178,13 @@ def followers_restart_while_idle(cluster: Cluster, leader: Member) -> None:
 
 def compact_logs(leader: Member, members: list[Member]) -> int:
     """Have ``members`` take snapshots, and return an index that all the snapshots cover."""
-    goal = int(leader.status()["commit_index"])
+    status = leader.status()
+    goal = int(status["commit_index"])
     for member in members:
         eventually(
             lambda member=member: member.status()["commit_index"] >= goal, "the member has the commit index"
         )
+        eventually(lambda member=member: member.status()["count"] >= status["count"], "it has applied all")
         member.request("snapshot")
     return goal
 

@@ -93,6 +93,10 @@ class Operations:
         members = tuple(Server(s["id"], s["address"], Suffrage[s["suffrage"].upper()]) for s in servers)
         self._raft.bootstrap_cluster(Configuration(members)).result()
 
+    def campaign(self) -> None:
+        """Start an election. The Go server lacks this operation."""
+        self._raft.campaign().result()
+
     def status(self) -> dict[str, Any]:
         now = self._raft.status()
         count, digest = self._chain.describe()
@@ -244,8 +248,9 @@ def main() -> None:
     output_lock = threading.Lock()
 
     def respond(response: dict[str, Any]) -> None:
-        with output_lock:
-            print(json.dumps(response), flush=True)
+        # With PYTHONUNBUFFERED, sys.stdout drops the rest of a large write that SIGSTOP interrupts.
+        with output_lock, open(1, "w", closefd=False) as output:
+            print(json.dumps(response), file=output)
 
     raft = open_server(settings, chain)
     raft.start()

@@ -12,9 +12,8 @@ pytestmark = MARKS
 @pytest.mark.parametrize("transport", ["tcp", pytest.param("grpc", marks=extended)])
 def test_a_python_leader_hands_the_cluster_over_to_go_servers(go_server, tmp_path, transport):
     with Cluster(tmp_path, ("py", "go"), transport, go_server) as cluster:
-        cluster.start()
+        cluster.settle()
         python, go = cluster.members.values()
-        cluster.bootstrap(python)
         cluster.write(10)
         new = [cluster.create_member("go") for _ in range(2)]
         cluster.start(*(member.id for member in new))

@@ -43,7 +43,6 @@ def test_mixed_cluster_survives_failures_and_membership_changes(go_server, tmp_p
         go, python = cluster.of("go"), cluster.of("py")
 
         both_lead(cluster)
-        read_index_needs_a_python_leader(cluster)
         partitioned_follower_does_not_disrupt(cluster, follower=python, leader=go)
         partitioned_follower_does_not_disrupt(cluster, follower=go, leader=python)
         for language in ("go", "py"):
@@ -58,8 +57,7 @@ def test_mixed_cluster_survives_failures_and_membership_changes(go_server, tmp_p
 @pytest.mark.parametrize("transport", ["tcp", "grpc"])
 def test_a_go_server_skips_the_marker_of_a_state_verification(go_server, tmp_path, transport):
     with Cluster(tmp_path, ("py", "py", "go"), transport, go_server) as cluster:
-        start_cluster(cluster)
-        leader, go = cluster.lead(cluster.of("py")), cluster.of("go")
+        leader, go = cluster.settle(), cluster.of("go")
         cluster.write(3)
 
         result = leader.request("verify_state")
@@ -68,6 +66,13 @@ def test_a_go_server_skips_the_marker_of_a_state_verification(go_server, tmp_pat
         assert "does not support state verification" in result["unchecked"][go.id]
         cluster.write(3)
         cluster.converge()
+
+
+@TRANSPORTS
+def test_reads_and_forwarding_need_a_python_leader(go_server, tmp_path, transport):
+    with Cluster(tmp_path, ("py", "go", "go"), transport, go_server) as cluster:
+        cluster.settle()
+        read_index_needs_a_python_leader(cluster)
 
 
 def start_cluster(cluster):

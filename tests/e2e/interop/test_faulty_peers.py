@@ -82,8 +82,7 @@ def test_corrupt_snapshot_is_not_sent_and_the_cluster_continues(
 ):
     other = "go" if language == "py" else "py"
     with Cluster(tmp_path, (language, other, language), transport, go_server) as cluster:
-        cluster.start()
-        cluster.bootstrap(cluster.of("py"))
+        cluster.settle()
         leader, away = cluster.of(language), cluster.of(other)
         cluster.lead(leader)
         cluster.converge()
