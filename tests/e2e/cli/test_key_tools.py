@@ -31,6 +31,7 @@ from pyraft import Client
 client = Client(sys.argv[1], ttl="2s", timeout="1m")
 client.on_session_expired(lambda: client.put("service", b"again", bound=True))
 client.put("service", b"first", bound=True).result()
+client.put("registered", b"")
 sys.stdin.read()
 """
 
@@ -82,7 +83,7 @@ def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):
             [sys.executable, "-c", SERVICE, urls], stdin=subprocess.PIPE, env=environment()
         ) as service,
     ):
-        eventually(lambda: client.get("service").result(), "the service has registered")
+        eventually(lambda: client.get("registered").result(), "the service knows that it has registered")
         flags = client.mapping("flags/")
         flags["before"] = 1
         leader = eventually(lambda: find_leader(servers), "a member leads")

@@ -55,7 +55,8 @@ def test_ttls_run_on_and_a_prefix_is_deleted_once_when_the_leader_is_killed(serv
             lambda: remaining(leader) + (time.monotonic() - restarted) < entry.ttl + 1,
             "the former leader knows the age",
         )
-        assert LONG - (time.monotonic() - started) <= remaining(leader) + 1
+        ttl = remaining(leader)  # Read this before the clock, because it falls during a stall.
+        assert LONG - (time.monotonic() - started) <= ttl + 1
 
         # No leader lasts for a full TTL, so the key would never expire if an election restarted its TTL.
         short_started = time.monotonic()

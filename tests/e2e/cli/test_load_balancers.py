@@ -8,6 +8,7 @@ import socket
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
 from urllib.parse import urlencode
 
 import pytest
@@ -128,10 +129,13 @@ def test_a_write_whose_response_is_lost_is_applied_once_and_succeeds(follower, i
     assert capsys.readouterr().out == "2\n"
 
 
-def test_the_outcome_is_unknown_if_every_response_is_lost(leader):
+def test_the_outcome_is_unknown_if_every_response_is_lost(leader, monkeypatch):
     with LosingProxy(leader).running() as proxy:
         proxy.errors = itertools.repeat((503, BODIES["imitation"]))
-        assert proxy.run("add", "unknown", "--timeout", str(EXPIRING_TIMEOUT)) == 4
+        # Time passes only with each request, so the timeout expires after three attempts.
+        clock = SimpleNamespace(monotonic=lambda: 10.0 * len(proxy.writes))
+        monkeypatch.setattr(cluster, "time", clock)
+        assert proxy.run("add", "unknown", "--timeout", "30") == 4
     assert value_of(leader, "unknown") == b"1"
 
 
@@ -147,7 +151,8 @@ def test_the_outcome_is_unknown_if_the_session_ends_before_the_retry(leader):
     assert value_of(leader, "ended") == b"1"
 
 
-def test_a_write_closes_its_session_and_its_key_keeps_its_ttl(leader):
+def test_a_write_closes_its_session_and_its_key_keeps_its_ttl(leader, monkeypatch):
+    monkeypatch.setattr(cluster, "_PROBE_SECONDS", WAIT_TIMEOUT)  # How long the CLI waits for the close.
     with Proxy(leader).running() as proxy:
         assert proxy.run("put", "expiring", "x", "--ttl", "600") == 0
     assert send_http(leader, "POST", proxy.writes[-1].partition("?")[0]).status == 410

@@ -19,6 +19,9 @@ from tests.support.ports import free_ports
 from tests.support.project import environment
 from tests.support.terminals import in_terminal
 
+SHORT_TTL = "4"
+"""A TTL that a test waits out. The program is stopped once a keepalive is late by about a third of it."""
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
@@ -91,7 +94,7 @@ def test_lock_loss_stops_the_child_and_child_exit_releases_the_lock(server):
         assert second.wait(WAIT_TIMEOUT) == 128 + signal.SIGTERM
         assert has_ended(pid)
     assert not server.fsm.fsm.holders("b")
-    with start(server, "b", "--ttl", "2", "--", sys.executable, "-c", sleeper) as third:
+    with start(server, "b", "--ttl", SHORT_TTL, "--", sys.executable, "-c", sleeper) as third:
         pid = third.stdout.readline()
         third.kill()
         third.wait(WAIT_TIMEOUT)
@@ -124,12 +127,13 @@ def test_ctrl_c_during_child_startup_stops_the_child(server, monkeypatch):
 
 
 def test_ctrl_z_resumes_the_child_so_it_does_not_block_the_terminal_and_lock(server):
-    program = "print('begun', flush=True); print(input()[::-1], flush=True)"
+    # The first read returns once the program is in the foreground, where Ctrl-Z reaches it.
+    program = "input(); print('begun', flush=True); print(input()[::-1], flush=True)"
     command = [sys.executable, "-m", "pyraft", "lock", "z", "--", sys.executable, "-c", program]
     printed = b""
     with in_terminal(command, environment(PYRAFT_SERVERS=server.clients)) as (_, terminal):
         for typed, expected in (
-            (b"", b"begun"),
+            (b"\n", b"begun"),
             (b"\x1a", b"resuming the suspended program"),
             (b"again\n", b"niaga"),
         ):
@@ -158,7 +162,7 @@ def script(step):
 )
 def test_steps_of_a_script_do_not_outlive_the_lock(server, number, setup):
     step = f"{setup}\nprint(os.getpid(), flush=True); time.sleep(100)"
-    with start(server, f"steps-{number}", "--ttl", "2", "--", *script(step)) as process:
+    with start(server, f"steps-{number}", "--ttl", SHORT_TTL, "--", *script(step)) as process:
         pid = process.stdout.readline()
         process.send_signal(number)
         eventually(lambda: has_ended(pid), "the step is killed")
@@ -197,7 +201,7 @@ def test_stopped_program_exits_with_4_however_it_ends(tmp_path):
         "import os, signal, sys, time; signal.signal(15, {}); print(os.getpid(), flush=True); time.sleep(100)"
     )
     with running(tmp_path, size=1) as (server,):
-        options = ["job", "--slots", "4", "--ttl", "3", "--timeout", "2", "--", sys.executable, "-c"]
+        options = ["job", "--slots", "4", "--ttl", SHORT_TTL, "--timeout", "2", "--", sys.executable, "-c"]
         processes = [start(server, *options, step.format(handler)) for handler in handlers]
         pids = [process.stdout.readline() for process in processes]
     for process, pid in zip(processes, pids, strict=True):

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.cli import cluster, main
 from pyraft.server import Server
-from tests.support.clusters import EXPIRING_TIMEOUT, config
+from tests.support.clusters import EXPIRING_TIMEOUT, STABLE_TIMEOUT, config
 from tests.support.http_clusters import agreed_leader
 from tests.support.ports import free_ports
 
@@ -49,7 +49,8 @@ def test_add_reports_that_the_address_belongs_to_another_member(pair, monkeypatc
     )
 
 
-def test_add_with_a_client_port_points_out_the_wrong_port(pair):
+def test_add_with_a_client_port_points_out_the_wrong_port(pair, monkeypatch):
+    monkeypatch.setattr(cluster, "DEFAULT_SECONDS", STABLE_TIMEOUT)  # The CLI retries for this long.
     change = pair[2]
     assert "perhaps that is its client port" in change("add", "n3", change.clients, code=3)
 

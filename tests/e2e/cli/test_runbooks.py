@@ -10,15 +10,19 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from pyraft import Suffrage
 from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually, members_of
+from tests.support.http_clusters import agreed_leader
 from tests.support.markdown import blocks_of
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
+from tests.support.serve_processes import STABLE_OPTIONS, is_ready
 
 PAGES = {
     "backup-and-restore.md": {},
@@ -77,11 +81,17 @@ class ProcessRunner:
             logs.append(self.folder / f"{id}.log")
             with logs[-1].open("wb") as output:
                 command = [sys.executable, "-m", *self.programs.get(words[2], ["pyraft"]), *words[1:]]
+                command += [option for option in STABLE_OPTIONS if option not in words]
                 environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
                 self.servers[id] = subprocess.Popen(command, stdout=output, stderr=output, env=environment)
         eventually(
             lambda: all(b"serves clients" in log.read_bytes() for log in logs), "the servers have started"
         )
+
+    def settle(self):
+        """Wait for n1 to n3. A new server cannot finish its discovery after another one has been killed."""
+        members = [SimpleNamespace(clients=address) for address in list(self.ports.values())[:3]]
+        eventually(lambda: all(map(is_ready, members)), "all members are ready")
 
     def stop_server(self, id):
         self.servers[id].kill()
@@ -118,14 +128,23 @@ class InProcessRunner(ProcessRunner):
 
     def start(self, lines):
         for line in lines:
-            options = make_parser().parse_args(shlex.split(self.localize(line))[1:])
+            options = make_parser().parse_args(shlex.split(self.localize(line))[1:] + STABLE_OPTIONS)
             if options.id in self.servers:
                 self.stop_server(options.id)
             server = self.servers[options.id] = serve._open(options)
             server.start()
 
+    def settle(self):
+        agreed_leader(self.servers.values())
+
     def stop_server(self, id):
         self.servers.pop(id).stop()
+
+    def run(self, command, printed, capsys):
+        if command.startswith("pyraft members lead "):  # A server that joins is ready before it is a voter.
+            id = command.split()[-1]
+            eventually(lambda: members_of(self.servers[id].raft).get(id) is Suffrage.VOTER, f"{id} votes")
+        super().run(command, printed, capsys)
 
 
 @pytest.mark.slow
@@ -146,6 +165,7 @@ def practice_cluster(runner, monkeypatch, options=""):
     (block,) = [block for block in blocks("deploy.md") if "pyraft serve data/n1" in block.code]
     try:
         runner.start([f"{line} {options}" for line in block.code.splitlines()])
+        runner.settle()
         yield
     finally:
         for id in list(runner.servers):
@@ -191,6 +211,7 @@ def test_cluster_without_a_majority_keeps_running_and_is_restored(tmp_path, monk
         # Now only n3 differs, so it stops, and stays down if a supervisor restarts it.
         runner.programs["data/n2"] = ["pyraft"]
         runner.start([shlex.join(["pyraft", *runner.servers["n2"].args[4:]])])
+        runner.settle()
         assert [main(command.split()) for command in ("put colour red", "verify")] == [0, 5]
         assert runner.servers["n3"].wait(WAIT_TIMEOUT) == 5
         restarted = subprocess.run(
