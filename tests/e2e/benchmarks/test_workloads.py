@@ -1,6 +1,7 @@
 """Tests for the workloads and the resource counters."""
 
 import asyncio
+import itertools
 import os
 import random
 from concurrent.futures import Future
@@ -12,6 +13,7 @@ from benchmarks import workloads
 from benchmarks.processes import disk_bytes
 from benchmarks.sessions import costs, shared_costs
 from benchmarks.workloads import UnsupportedError
+from tests.support.clusters import eventually
 
 
 class Echo:
@@ -34,6 +36,21 @@ class Echo:
 SHORT = {"size": 32, "seconds": 0.02, "warm_up": 0.01}
 
 
+def pace_by_commands(monkeypatch, library):
+    """Make each period of a workload last for some commands, because a stall can use up any real time."""
+
+    def sleep(seconds):
+        goal = min(len(library.commands) + 20, library.fails_after)  # More than the number of clients.
+        eventually(lambda: len(library.commands) > goal, "the clients submit commands")
+
+    def sleep_in_task(seconds, real=asyncio.sleep):
+        return asyncio.to_thread(sleep, seconds) if seconds else real(0)
+
+    clock = SimpleNamespace(perf_counter=itertools.count(step=0.001).__next__, sleep=sleep)
+    monkeypatch.setattr(workloads, "time", clock)
+    monkeypatch.setattr(asyncio, "sleep", sleep_in_task)
+
+
 @pytest.mark.parametrize(
     "work",
     [
@@ -47,8 +64,10 @@ SHORT = {"size": 32, "seconds": 0.02, "warm_up": 0.01}
     ],
     ids=str,
 )
-def test_commands_are_counted_and_unique(work):
+def test_commands_are_counted_and_unique(work, monkeypatch):
     library = Echo()
+    if work["workload"] != "arrivals":  # It submits a fixed number of commands.
+        pace_by_commands(monkeypatch, library)
     arguments = {**SHORT, **work}
 
     metrics = workloads.WORKLOADS[arguments.pop("workload")](library, **arguments)
@@ -85,9 +104,11 @@ def test_fill_submits_exact_count():
 
 
 @pytest.mark.parametrize("workload", ["clients", "tasks"])
-def test_client_failure_fails_workload(workload):
+def test_client_failure_fails_workload(workload, monkeypatch):
+    library = Echo(fails_after=5)
+    pace_by_commands(monkeypatch, library)
     with pytest.raises(RuntimeError, match="no leader"):
-        workloads.WORKLOADS[workload](Echo(fails_after=5), **SHORT, clients=2)
+        workloads.WORKLOADS[workload](library, **SHORT, clients=2)
 
 
 def test_unsupported_operation_raises():
