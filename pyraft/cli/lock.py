@@ -95,6 +95,8 @@ def _run(program: list[str], hold: Hold, ttl: float) -> int | None:
     channel, remote = socket.socketpair()
     command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
     command += [str(remote.fileno()), *program]
+    # Send this first, because this process may be paused at any time once the supervisor exists.
+    deadline = _extend_deadline(channel, hold, ttl)
     with channel, _forward_signals(channel):
         with remote:
             # In its own process group, the supervisor survives a signal that kills this process's group.
@@ -102,17 +104,16 @@ def _run(program: list[str], hold: Hold, ttl: float) -> int | None:
                 command, env=environment, process_group=0, pass_fds=[remote.fileno()]
             )
         try:
-            return _supervise(supervisor, channel, hold, ttl)
+            return _supervise(supervisor, channel, hold, ttl, deadline)
         finally:
             _disconnect(channel)
             supervisor.wait()
 
 
 def _supervise(
-    supervisor: subprocess.Popen[bytes], channel: socket.socket, hold: Hold, ttl: float
+    supervisor: subprocess.Popen[bytes], channel: socket.socket, hold: Hold, ttl: float, deadline: float
 ) -> int | None:
     hold.when_lost(partial(_disconnect, channel))
-    deadline = _extend_deadline(channel, hold, ttl)
     group = 0
     with suppress(OSError, ValueError):  # The supervisor sends no pid if the program fails to start.
         group = int(channel.recv(64))

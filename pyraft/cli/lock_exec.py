@@ -3,6 +3,7 @@
 The supervisor is a separate process, so that it can kill the program and everything that the program started
 even if ``pyraft lock`` is killed or paused. The two communicate in lines over a socket:
 
+- ``pyraft lock`` begins with a deadline. If that has already passed, the supervisor does not start the program.
 - The supervisor sends the program's pid, which is also the ID of the program's process group.
 - ``pyraft lock`` sends ``signal NUMBER`` for the group, and ``deadline TIME`` by ``time.monotonic``.
 - When the deadline passes or the socket closes, the supervisor kills all processes.
@@ -21,7 +22,6 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
-from math import inf
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _POLL_INTERVAL = 0.02
@@ -36,6 +36,11 @@ def main(channel: int, command: list[str]) -> int:
     for number in _INTERRUPTS:
         signal.signal(number, lambda number, frame: None)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Orphans become children of this process instead of init.
+    with open(channel, "rb", buffering=0, closefd=False) as messages:  # A buffer would swallow later lines.
+        deadline = float(messages.readline().split()[1])
+    if time.monotonic() >= deadline:
+        _report(f"did not start {command[0]!r}, because the lock may have expired")
+        return 128 + signal.SIGKILL
     try:
         process = subprocess.Popen(  # noqa: S603  (the user chose the program; no shell is involved)
             command, process_group=0, preexec_fn=lambda: _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -46,7 +51,7 @@ def main(channel: int, command: list[str]) -> int:
         _report(f"failed to run {command[0]!r}: {'command not found' if is_missing else error.strerror}")
         return 127 if is_missing else 126
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # This process writes to the terminal from the background.
-    supervisor = _Supervisor(channel, process.pid)
+    supervisor = _Supervisor(channel, process.pid, deadline)
     with suppress(OSError):
         os.write(channel, b"%d\n" % process.pid)
     code = process.returncode = supervisor.run()
@@ -93,11 +98,11 @@ class _Witness:
 class _Supervisor:
     """The state of a running program and its descendants."""
 
-    def __init__(self, channel: int, pid: int) -> None:
+    def __init__(self, channel: int, pid: int, deadline: float) -> None:
         self._channel = channel
         self._pid = pid
         self._unparsed = b""
-        self._deadline = inf
+        self._deadline = deadline
         self._is_connected = True
         self._signals: set[int] = set()  # The signals that have been sent to the process group.
         self._code: int | None = None

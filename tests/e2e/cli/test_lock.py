@@ -126,6 +126,25 @@ def test_ctrl_c_during_child_startup_stops_the_child(server, monkeypatch):
     assert started[0].poll() is not None
 
 
+def test_program_is_killed_if_the_command_is_paused_right_after_starting_it(server, monkeypatch):
+    def paused(*arguments, popen=subprocess.Popen, **options):
+        supervisor = popen(*arguments, **options)
+        assert supervisor.wait(WAIT_TIMEOUT) == 128 + signal.SIGKILL
+        return supervisor
+
+    monkeypatch.setattr(subprocess, "Popen", paused)
+    assert main(["lock", "--servers", server.clients, "--ttl", SHORT_TTL, "e", "--", "sleep", "100"]) == 4
+
+
+def test_program_is_not_started_if_the_lock_may_have_expired_since_it_was_granted(server, monkeypatch, capfd):
+    monkeypatch.setattr("pyraft.client.Hold.remaining", 0.0)
+    # A real program could be killed before it leaves a trace, but the attempt to run a missing one is reported.
+    assert main(["lock", "--servers", server.clients, "f", "--", "/missing"]) == 4
+    error = capfd.readouterr().err
+    assert "command not found" not in error
+    assert "did not start '/missing'" in error
+
+
 def test_ctrl_z_resumes_the_child_so_it_does_not_block_the_terminal_and_lock(server):
     # The first read returns once the program is in the foreground, where Ctrl-Z reaches it.
     program = "input(); print('begun', flush=True); print(input()[::-1], flush=True)"
