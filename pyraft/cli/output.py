@@ -5,6 +5,7 @@ The functions tolerate standard streams that were closed at startup or whose rea
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import sys
@@ -77,12 +78,31 @@ def print_bytes(data: bytes) -> None:
 
 
 def ensure_standard_streams() -> None:
-    """Point any standard stream that was closed at startup to the null device."""
+    """Point any standard stream that was closed at startup to the null device, and prevent partial writes."""
     occupy_standard_streams()
     # Python sets closed streams to None. Leave stdin that way, so that missing input is not read as an empty
     # value.
     sys.stdout = sys.stdout or _open_stream(1)
     sys.stderr = sys.stderr or _open_stream(2)
+    original = sys.__stdout__
+    if sys.stdout is original and original and isinstance(original.buffer, io.FileIO):
+        output = _UnbufferedOutput(1, "w", closefd=False)
+        output.name = original.name
+        sys.stdout = io.TextIOWrapper(output, original.encoding, original.errors, write_through=True)
+        sys.stdout.mode = "w"  # type: ignore[misc]
+
+
+class _UnbufferedOutput(io.FileIO):
+    """A file that completes each write or raises an error.
+
+    With ``PYTHONUNBUFFERED``, Python silently drops the rest of a write that a signal or a full disk cuts short.
+    """
+
+    def write(self, data: Any) -> int:
+        rest = whole = memoryview(bytes(data))
+        while rest:
+            rest = rest[os.write(self.fileno(), rest) :]
+        return len(whole)
 
 
 def _open_stream(number: int) -> TextIO:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import signal
 import subprocess
 import sys
 from argparse import Namespace
@@ -14,8 +15,10 @@ import pytest
 from pyraft.cli import main
 from pyraft.cli.output import confirm, print_safely
 from pyraft.config import MAX_MESSAGE_BYTES
+from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import proxy
 from tests.support.ports import free_ports
+from tests.support.project import environment
 from tests.support.scripted_http import Mock
 
 STATUS = {"healthy": False, "members": [], "headline": "nobody leads", "wrong": ["a", "b"]}
@@ -36,6 +39,34 @@ def test_descriptors_of_closed_standard_streams_are_not_reused():
     )
     ended = subprocess.run(["sh", "-c", '"$0" -c "$1" <&- >&- 2>&-', sys.executable, program], check=False)
     assert 2 < ended.returncode < 100
+
+
+@pytest.fixture(scope="module")
+def large_value(tmp_path_factory):
+    """The address of a server whose key ``k`` has a value that exceeds the capacity of a pipe."""
+    with running(tmp_path_factory.mktemp("server"), size=1) as (server,):
+        send_http(server, "PUT", "/v1/keys/k", b"z" * 1_500_000)
+        yield server.clients
+
+
+@pytest.mark.parametrize("command", ["get k", "get k --json", "export"])
+def test_unbuffered_output_is_not_silently_truncated(large_value, command, tmp_path):
+    program = [sys.executable, "-Bu", "-m", "pyraft", *command.split(), "--servers", large_value]
+    with subprocess.Popen(program, env=environment(), stdout=subprocess.PIPE, bufsize=0) as process:
+        output = process.stdout.read(1)
+        process.send_signal(signal.SIGSTOP)  # Like Ctrl-Z, this ends a blocked write early.
+        os.waitpid(process.pid, os.WUNTRACED)
+        process.send_signal(signal.SIGCONT)
+        output += process.stdout.read()
+    assert (process.returncode, b"z" * 1_500_000 in output) == (0, True)
+
+    # The file reaches its size limit during the last write, as on a full disk.
+    with open(tmp_path / "output", "wb") as file:
+        file.seek(4096 * 512 - len(output) + 1)
+        limited = ["sh", "-c", 'ulimit -f 4096; exec "$@"', "sh", *program]
+        ended = subprocess.run(limited, env=environment(), stdout=file, stderr=subprocess.PIPE, check=False)
+    assert ended.returncode != 0
+    assert b"File too large" in ended.stderr
 
 
 def test_put_rejects_closed_or_endless_stdin(capsys, monkeypatch):
