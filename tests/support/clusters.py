@@ -265,8 +265,10 @@ class Cluster:
     def _add_member(self, id: str, joins: bool = False) -> Member:
         address = f"{id}.test:1"
         if self._connect is not None:
-            # Bind any free port. The transport holds it until the server starts.
-            self._transports[id] = self._connect("127.0.0.1:0")
+            from tests.support.ports import free_addresses  # Importing it opens a lock file.
+
+            # Another process could take an ephemeral port while the server restarts.
+            self._transports[id] = self._connect(free_addresses(1)[0])
             address = self._transports[id].local_address
         self.members[id] = Member(id, address, joins=joins)
         return self.members[id]
@@ -394,7 +396,7 @@ class Cluster:
 
         Followers of a server that has stopped, or is not ``among`` the given ones, do not wait for a timeout.
         """
-        members = [self.members[id] for id in (self.members if among is None else among)]
+        members = [self.members[id] for id in list(self.members if among is None else among)]
         running = {member.id: member.raft for member in members if member.runs}
         for raft in running.values():
             term = raft.term
