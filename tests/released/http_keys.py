@@ -2,14 +2,13 @@
 
     PYTHONPATH=CHECKOUT python tests/released/http_keys.py tests/released/http-COMMIT.json
 
-Uses only the public API, so that it runs against a release as well as against the current code.
+Uses only the public API and the checkout's test support, so that it also runs against a new release.
 """
 
 from __future__ import annotations
 
 import json
 import re
-import socket
 import sys
 import tempfile
 import time
@@ -26,6 +25,8 @@ from pyraft import Log, LogType
 from pyraft.metrics import METRICS, STATUS_METRICS
 from pyraft.server import Server
 from pyraft.store import commands, extensions, read_answer
+from tests.support.clusters import config, settle
+from tests.support.ports import free_addresses
 
 IDS = ["n1", "n2", "n3"]
 TIMEOUT = 30.0
@@ -35,17 +36,13 @@ Keys = dict[str, set[str]]
 def collect(folder: Path, is_complete: Callable[[Keys], bool]) -> Keys:
     """Query a healthy cluster, then one with a stopped member until ``is_complete`` or a timeout."""
     found: Keys = defaultdict(set)
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in IDS]
-        members = {id: f"127.0.0.1:{probe.getsockname()[1]}" for id, probe in zip(IDS, probes, strict=True)}
+    members = dict(zip(IDS, free_addresses(len(IDS)), strict=True))
+    options = {"clients": "127.0.0.1:0", "bootstrap": members, "config": config()}
     with ExitStack() as stack:
         servers = {
-            id: stack.enter_context(
-                Server(folder / id, id=id, address=members[id], clients="127.0.0.1:0", bootstrap=members)
-            )
-            for id in IDS
+            id: stack.enter_context(Server(folder / id, id=id, address=members[id], **options)) for id in IDS
         }
-        leader = servers.pop(servers["n1"].raft.wait_for_leader(TIMEOUT).id)
+        leader = servers.pop(settle(server.raft for server in servers.values()).leader_id)
         session = populate(leader)
         query_store(leader, session, found)
         query_cluster(leader, found)

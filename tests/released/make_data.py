@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -84,6 +85,7 @@ def write(servers: dict[str, Server], numbers: range) -> list[str]:
         for server in servers.values():
             if ledger := server.ask("write", numbers.start, numbers.stop):
                 return ledger
+        time.sleep(0.02)
 
 
 def entries(root: Path, id: str) -> list[list[Any]]:
@@ -137,7 +139,8 @@ def free_members() -> dict[str, str]:
 
 def serve(id: str, folder: str, members: dict[str, str]) -> None:
     ledger = Ledger()
-    config = Config(trailing_logs=5)
+    # A series of writes needs a single leader, so the timeouts must outlast a stall.
+    config = Config(trailing_logs=5, heartbeat_timeout=2.0, election_timeout=2.0, leader_lease_timeout=2.0)
     with Raft.open(
         folder, id=id, address=members[id], fsm=ledger, bootstrap=members, config=config, retain=3
     ) as raft:
@@ -149,8 +152,10 @@ def serve(id: str, folder: str, members: dict[str, str]) -> None:
                 case ["snapshot"]:
                     answer = raft.snapshot().result(60).index
                 case ["wait", count]:
+                    index = 0
                     while len(ledger.commands) < count:
-                        raft.wait_applied(raft.applied_index + 1, 60)
+                        index += 1
+                        raft.wait_applied(index, 60)
                     answer = count
             print(json.dumps(answer), flush=True)
 

@@ -18,8 +18,8 @@ from tests.support.http_clusters import send_http
 from tests.support.pacing import Pace
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
-from tests.support.releases import code_of
-from tests.support.serve_processes import Process
+from tests.support.releases import STABLE_LEASE_OPTION, code_of
+from tests.support.serve_processes import STABLE_OPTIONS, Process
 
 
 @pytest.mark.slow
@@ -108,6 +108,8 @@ def test_a_member_joins_a_leader_of_another_release_and_receives_a_snapshot(tmp_
     joiner = Process(tmp_path, "n2", ports[2], {}, old if joiner_is_old else PROJECT)
     at = joiner.command.index("--members")
     joiner.command[at : at + 2] = ["--address", f"127.0.0.1:{ports[3]}", "--join", f"127.0.0.1:{ports[1]}"]
+    for member in (leader, joiner):
+        member.command += [*STABLE_OPTIONS, STABLE_LEASE_OPTION]
     values = {f"key{number}": bytes([number]) * 500_000 for number in range(8)}  # Several chunks.
 
     def is_voter():

@@ -13,7 +13,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
-from tests.support.releases import code_of
+from tests.support.releases import STABLE_LEASE_OPTION, code_of
 from tests.support.serve_processes import Process, settled
 
 
@@ -26,6 +26,8 @@ def test_an_old_leader_enforces_the_delay_and_all_members_agree(tmp_path):
         Process(tmp_path, id, port, members, code)
         for id, port, code in zip(IDS, ports[3:], (PROJECT, old, old), strict=True)
     ]
+    for server in servers:
+        server.command.append(STABLE_LEASE_OPTION)
     addresses = [server.clients for server in servers]
 
     def lead(id):

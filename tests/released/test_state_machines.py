@@ -30,7 +30,8 @@ def test_random_logs_give_the_same_results_and_snapshots_as_the_release(released
     released = subprocess.run(
         [sys.executable, replay.__file__],
         input=msgpack.packb(jobs),
-        env={**os.environ, "PYTHONPATH": str(released_code)},
+        # An unbuffered write to a full pipe is cut short if the process is suspended.
+        env={**os.environ, "PYTHONPATH": str(released_code), "PYTHONUNBUFFERED": ""},
         stdout=subprocess.PIPE,
         timeout=WAIT_TIMEOUT,
         check=True,

@@ -11,7 +11,7 @@ from pyraft.cli.main import main
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
-from tests.support.releases import code_of
+from tests.support.releases import STABLE_LEASE_OPTION, code_of
 from tests.support.serve_processes import Process, is_ready, settled
 
 IDS = ("n1", "n2", "n3")
@@ -25,6 +25,7 @@ def test_a_released_member_is_unchecked_until_it_is_upgraded(tmp_path, capsys, r
     servers = [Process(tmp_path, id, port, members) for id, port in zip(IDS, ports[3:], strict=True)]
     new, _, old = servers
     old.code = code_of(release)
+    old.command.append(STABLE_LEASE_OPTION)
 
     def run(*arguments, server=new):
         capsys.readouterr()

@@ -15,7 +15,7 @@ import pytest
 from pyraft import Client, CommandFailedError, Replicated, command, query
 from pyraft.cli.main import main
 from tests.released.make_data import IDS
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.pacing import Pace
 from tests.support.ports import free_addresses, free_ports
@@ -40,17 +40,18 @@ class Ledger(Replicated):
 
 MEMBER = """
 import sys
-from pyraft import Replicated, command, query
+from pyraft import Config, Replicated, command, query
 from pyraft.server import Server
 
 {ledger}
 root, id = sys.argv[1:]
 
-def server(name, members, clients, fsm):
+def server(name, members, clients, **options):
     path = f"{{root}}/{{id}}-{{name}}"
-    return Server(path, id=id, address=members[id], clients=clients[id], bootstrap=members, fsm=fsm)
+    return Server(path, id=id, address=members[id], clients=clients[id], bootstrap=members, **options)
 
-with server("store", *{store!r}, None), server("ledger", *{accounts!r}, Ledger()):
+stable = Config(heartbeat_timeout={timeout}, election_timeout={timeout}, leader_lease_timeout={timeout})
+with server("store", *{store!r}, config=stable), server("ledger", *{accounts!r}, fsm=Ledger()):
     sys.stdin.read()
 """
 
@@ -73,7 +74,9 @@ class Member(Process):
 def make_members(root, code):
     addresses = iter(free_addresses(4 * len(IDS)))
     store, accounts = ([{id: next(addresses) for id in IDS} for _ in range(2)] for _ in range(2))
-    script = MEMBER.format(ledger=inspect.getsource(Ledger), store=store, accounts=accounts)
+    script = MEMBER.format(
+        ledger=inspect.getsource(Ledger), store=store, accounts=accounts, timeout=STABLE_TIMEOUT
+    )
     return [Member(root, id, script, store[1][id], accounts[1][id], code) for id in IDS]
 
 

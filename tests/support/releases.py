@@ -16,8 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT
 from tests.support.project import PROJECT
+
+STABLE_LEASE_OPTION = f"--set=leader_lease_timeout={STABLE_TIMEOUT}"
+"""An addition to the stable timers for early releases, whose leaders step down after this much silence."""
 
 
 def releases_since(commit):
