@@ -74,6 +74,10 @@ class RecordingCluster(Cluster):
         """Wait until ``candidate`` has campaigned ``times`` more times, then check that no leader was
         elected.
         """
+        eventually(
+            lambda: self.members[voter].raft.leader_id in (None, candidate),
+            f"{voter} has forgotten the old leader",
+        )
         before = self.vote_requests[candidate]
         eventually(
             lambda: self.vote_requests[candidate] >= before + 2 * times, f"{candidate} campaigns repeatedly"
@@ -207,10 +211,12 @@ def test_server_wiped_after_first_vote_does_not_vote_again_in_that_term(tmp_path
     with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
         cluster.network.drop(when=lambda message: isinstance(message, RequestVoteResponse))
         cluster.start(*cluster.members)
-        eventually(
-            lambda: hard_state(cluster.members["n2"]).voted_for in ("n1", "n3"), "n2 has voted for a peer"
-        )
-        voted = hard_state(cluster.members["n2"])
+
+        def vote_for_peer():
+            state = hard_state(cluster.members["n2"])
+            return state if state.voted_for in ("n1", "n3") else None
+
+        voted = eventually(vote_for_peer, "n2 has voted for a peer")
         cluster.stop("n2")
         cluster.wipe("n2")
 
@@ -239,6 +245,12 @@ def test_server_wiped_during_first_election_rejoins(tmp_path):
                     seen.release()
                 return False
 
+            def is_early_vote(message, others=(cluster.members["n1"], cluster.members["n3"])):
+                # A server that finds a leader during discovery may not vote, so the wipe would cost the quorum.
+                have_bootstrapped = all(member.runs and member.raft.last_index for member in others)
+                return isinstance(message, RequestVoteRequest) and not have_bootstrapped
+
+            cluster.network.drop(when=is_early_vote)
             cluster.network.drop(when=count_messages)
             cluster.start(*cluster.members)
             for _ in range(count):

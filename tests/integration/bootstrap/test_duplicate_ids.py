@@ -14,7 +14,8 @@ from pyraft import Configuration, Raft, RaftState, bootstrap_cluster
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport import GrpcTransport, InmemTransport, TcpTransport
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.ports import free_addresses
 
 FAST = config(0.1)
 
@@ -36,7 +37,10 @@ def test_leader_reports_lost_entries_when_follower_restores_older_copy(tmp_path,
             cluster.write(3)
             assert "has lost entries" not in caplog.text
             cluster.start(old.id)
-            eventually(lambda: old.raft.last_index == leader.raft.last_index, "the follower has caught up")
+            eventually(
+                lambda: leader.raft.status().peers[old.id].match == leader.raft.last_index,
+                "the follower has acknowledged every entry",
+            )
         assert cluster.leader() is leader, "a new leader would not know what was acknowledged"
         assert caplog.text.count(f"{old.id} at {old.address} has lost entries that it acknowledged") == 1
         cluster.check_nothing_lost()
@@ -55,9 +59,9 @@ def cluster(tmp_path):
         yield made
 
 
-def start_copy(cluster, tmp_path):
+def start_copy(cluster, tmp_path, timeout=STABLE_TIMEOUT):
     transport = InmemTransport(cluster.network, "copy.test:1")
-    copy = Raft.open(tmp_path / "copy", id="n1", fsm=Recorder(), transport=transport, config=config())
+    copy = Raft.open(tmp_path / "copy", id="n1", fsm=Recorder(), transport=transport, config=config(timeout))
     copy.start()
     copy.campaign()
     return copy
@@ -66,7 +70,8 @@ def start_copy(cluster, tmp_path):
 def test_copy_does_not_become_leader_while_original_runs(cluster, tmp_path):
     """The copy and n2 would form one majority, and the original and n3 another."""
     cluster.start("n1", "n2")
-    with start_copy(cluster, tmp_path) as copy:
+    # The copy waits only half of its timeout for the original to respond.
+    with start_copy(cluster, tmp_path, 2 * STABLE_TIMEOUT) as copy:
         message = "another server with ID 'n1' is running at the configured address 'n1.test:1'"
         eventually(lambda: message in "".join(copy.status().problems), "the copy reports the duplicate ID")
         cluster.write(1, among=("n1", "n2"))
@@ -110,7 +115,7 @@ def test_copy_that_is_leader_steps_down_when_original_starts(cluster, tmp_path):
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
 def test_clone_advertising_the_original_address_detects_duplicate_id(tmp_path, make):
     """The clone also has the settings of the original, which listens on all interfaces of its machine."""
-    ports = {id: make("127.0.0.1:0") for id in ("n1", "n2", "n3")}
+    ports = {id: make(free_addresses(1)[0]) for id in ("n1", "n2", "n3")}
     members = {id: transport.local_address for id, transport in ports.items()}
     ports["n1"].close()
     with closing(LMDBStore(tmp_path / "copy", server_id="n1")) as store:

@@ -140,6 +140,7 @@ def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
     elsewhere.write(away, 40, "elsewhere")  # longer than the cluster's log
 
     _, state = servers.open(away, "elsewhere")
+    eventually(lambda: len(state.applied) == 40, "the server has replayed its log")
 
     status = eventually(lambda: is_foreign(servers, away), "the leader detects the foreign log")
     assert str(status.state) == "foreign" and status.match == 0

@@ -84,8 +84,9 @@ def test_no_server_bootstraps_until_initial_configurations_match(site, caplog, o
     assert site.write_and_list_members() == ["n1", "n2", "n3"]
 
 
-def test_stopped_server_with_other_configuration_does_not_block_bootstrap(site, caplog):
+def test_stopped_server_with_other_configuration_does_not_block_bootstrap(site, caplog, monkeypatch):
     """A server is started by mistake and then stopped."""
+    monkeypatch.setattr("pyraft.core.roles.discovery._MISMATCH_EXPIRY_TIMEOUTS", 1)
     two = {id: ADDRESSES[id] for id in ("n1", "n2")}
     site.start("n1", two)
     site.start("n3", ADDRESSES)
