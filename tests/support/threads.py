@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
+from pyraft import Raft, RaftFuture
 from pyraft.runtime.threads import ThreadRuntime
 from tests.support.clusters import WAIT_TIMEOUT
 
@@ -29,6 +31,25 @@ def on_pyraft_thread(run: Callable[[], Any]) -> Any:
     outcome: list[Any] = []
     assert ThreadRuntime().spawn("pyraft-n1-fsm", _capture_outcome(run, outcome)).join(WAIT_TIMEOUT)
     return outcome[0]
+
+
+@contextmanager
+def held_notify_thread(raft: Raft) -> Iterator[None]:
+    """Keep the notify thread of ``raft`` in a callback until the block ends."""
+    inside, gate = threading.Event(), threading.Event()
+
+    def block(_: object) -> None:
+        inside.set()
+        gate.wait(WAIT_TIMEOUT)
+
+    future = RaftFuture[None](raft._runtime)
+    future.add_done_callback(block)
+    raft._node.context.notifier.resolve(future)
+    try:
+        assert inside.wait(WAIT_TIMEOUT)
+        yield
+    finally:
+        gate.set()
 
 
 def _capture_outcome(run: Callable[[], Any], outcome: list[Any]) -> Callable[[], None]:

@@ -48,6 +48,7 @@ from tests.support.clusters import (
     shorten_timers,
     start_single_server,
 )
+from tests.support.threads import held_notify_thread
 
 
 def not_started(id="n1", transport=None, **changes):
@@ -291,6 +292,8 @@ class FullQueue:
         self.fsm.inside.wait(WAIT_TIMEOUT)
         eventually(lambda: not self.raft.metrics()["proposals_waiting"], "the command left the queue")
         self.futures += [self.raft.apply(b"waits %d" % n, timeout=WAIT_TIMEOUT) for n in range(2)]
+        # Wait for the main thread. If it saw these commands only after the FSM has resumed, it would take one.
+        self.raft.campaign().result(WAIT_TIMEOUT)
 
     def finish(self, *applied):
         self.fsm.gate.set()
@@ -537,7 +540,8 @@ def test_waiting_in_callback_on_notify_thread_raises():
             except Exception as error:
                 found.append(error)
 
-    raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))).add_done_callback(wait)
+    with held_notify_thread(raft):  # The callback of a future that is already done would run on this thread.
+        raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))).add_done_callback(wait)
 
     eventually(lambda: len(found) == 3, "the callback returned")
     assert type(found[0]) in (WouldDeadlockError, NotLeaderError)  # the election may still be in progress

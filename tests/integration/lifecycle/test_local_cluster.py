@@ -75,14 +75,14 @@ def test_leader_is_first_even_if_another_server_wins(monkeypatch):
         assert leader.state is RaftState.LEADER
 
 
-def test_on_disk_state_machines_have_separate_directories():
+def test_on_disk_state_machines_have_separate_directories(no_election_timer):
     with local_cluster(Rows) as servers:
         servers[0].apply(b"x").result(WAIT_TIMEOUT)
         servers[0].snapshot().result(WAIT_TIMEOUT)
         assert [raft.read(Rows.rows).result(WAIT_TIMEOUT) for raft in servers] == [[(b"x",)]] * 3
 
 
-def test_independent_clusters_run_in_a_coroutine():
+def test_independent_clusters_run_in_a_coroutine(no_election_timer):
     async def main():
         with local_cluster(Counter) as one, local_cluster(Counter) as other, local_cluster(Rows) as on_disk:
             await on_disk[0].apply(b"x")

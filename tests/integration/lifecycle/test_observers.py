@@ -373,8 +373,12 @@ def test_status_reports_typed_server_and_peer_state():
         s.raft.barrier().result(WAIT_TIMEOUT)
         eventually(lambda: s.s2.matched == s.s3.matched == s.raft.last_index, "both followers have the entry")
         eventually(lambda: all(p.match == s.raft.last_index for p in s.raft.status().peers.values()), "known")
-        status = s.raft.status()
 
+        def idle_status():
+            status = s.raft.status()  # The commit index follows in a request of its own.
+            return None if any(peer.in_flight for peer in status.peers.values()) else status
+
+        status = eventually(idle_status, "no request is in flight")
         assert (status.id, status.address, status.state) == ("s1", "s1", RaftState.LEADER)
         assert (status.leader_id, status.leader_address, status.last_contact) == ("s1", "s1", 0.0)
         assert status.last_index == status.commit_index == status.applied_index == s.raft.last_index

@@ -11,7 +11,7 @@ import pytest
 from pyraft import Divergence, Raft, ReplicaDivergedError
 from pyraft.core import disk_monitor
 from pyraft.core.divergence_monitor import DivergenceMonitor
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 KEEPS_SERVING = "keeps serving despite stop_on_divergence"
 
@@ -95,7 +95,8 @@ def test_diverged_member_stays_while_the_quorum_needs_it():
 
 @pytest.mark.parametrize("has_majority", [False, True])
 def test_member_stops_only_if_a_majority_disagrees_with_it(has_majority):
-    with Cluster(["n1", "n2", "n3", "n4", "n5"]).start() as cluster:
+    settings = config(2 * STABLE_TIMEOUT)  # The only check waits half of this for each voter.
+    with Cluster(["n1", "n2", "n3", "n4", "n5"], settings=settings).start() as cluster:
         cluster.check_nothing_lost()
         member = cluster.members["n1"]
         report(member, "n1", "n2", has_majority=has_majority)

@@ -60,9 +60,10 @@ def test_transfer_catches_up_lagging_target_first(cluster):
 
     future = old.raft.leadership_transfer(target.id)
     with pytest.raises(LeadershipTransferInProgressError):
-        old.raft.apply(b"meanwhile").result(WAIT_TIMEOUT)
-    with pytest.raises(LeadershipTransferInProgressError):
         old.raft.leadership_transfer().result(WAIT_TIMEOUT)
+    # Commands have their own queue, so an earlier one could have overtaken the transfer.
+    with pytest.raises(LeadershipTransferInProgressError):
+        old.raft.apply(b"meanwhile").result(WAIT_TIMEOUT)
     cluster.network.heal()
 
     future.result(WAIT_TIMEOUT)

@@ -224,7 +224,9 @@ def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_pa
                 assert is_caused_by(error, failure)
             else:
                 assert isinstance(error, NotAppliedError | RaftShutdownError)
-        assert type(failed[0]) is LeadershipLostError
+        # Earlier commands fail too if the server stops between their commit and their application.
+        uncommitted = next(future for future in futures if future.index > victim.raft.commit_index)
+        assert type(uncommitted.exception(timeout=0)) is LeadershipLostError
         rejected = victim.raft.apply(b"x").exception(timeout=0)
         assert rejected.__cause__ is failure
         victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)

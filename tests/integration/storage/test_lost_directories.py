@@ -6,7 +6,7 @@ import shutil
 
 from pyraft import Config, Raft, StorageError
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import Recorder, eventually
+from tests.support.clusters import Recorder, eventually, settle
 from tests.support.state_machines import Stateless
 
 PATIENCE = 60
@@ -60,7 +60,7 @@ def test_follower_and_leader_that_lose_directories_stop_and_others_continue(tmp_
     for server in servers.values():
         server.start()
     try:
-        leader = next(iter(servers.values())).wait_for_leader(PATIENCE).id
+        leader = settle(servers.values()).leader_id
         follower, *others = [id for id in servers if id != leader]
         replace(tmp_path / follower)
         move(tmp_path / leader)
