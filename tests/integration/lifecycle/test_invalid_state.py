@@ -292,8 +292,6 @@ class FullQueue:
         self.fsm.inside.wait(WAIT_TIMEOUT)
         eventually(lambda: not self.raft.metrics()["proposals_waiting"], "the command left the queue")
         self.futures += [self.raft.apply(b"waits %d" % n, timeout=WAIT_TIMEOUT) for n in range(2)]
-        # Wait for the main thread. If it saw these commands only after the FSM has resumed, it would take one.
-        self.raft.campaign().result(WAIT_TIMEOUT)
 
     def finish(self, *applied):
         self.fsm.gate.set()
@@ -351,7 +349,11 @@ def test_apply_from_callback_on_full_queue_fails_immediately():
             future = stuck.raft.apply(b"again %d" % n, timeout=None)
             seen.append(future.done() and future.exception())
 
-    # The queue stays full while this callback runs.
+    def take_after_callback(*limits, take=stuck.raft._proposals.take, **options):
+        eventually(lambda: len(seen) == 3, "the callback returned")
+        return take(*limits, **options)
+
+    stuck.raft._proposals.take = take_after_callback  # The queue must stay full while the callback runs.
     stuck.futures[0].add_done_callback(again)
     stuck.fsm.gate.set()
     eventually(lambda: len(seen) == 3, "the callback returned")
@@ -529,7 +531,8 @@ def test_waiting_in_callback_on_notify_thread_raises():
     store = InmemStore()
     transport = InmemTransport(InmemNetwork(), "n1.test:1")
     settings = dataclasses.replace(config(SINGLE_SERVER_TIMEOUT), local_id="n1")
-    raft = Raft(settings, Recorder(), store, store, DiscardSnapshotStore(), transport)
+    fsm = GatedRecorder()  # It keeps the callback's command pending.
+    raft = Raft(settings, fsm, store, store, DiscardSnapshotStore(), transport)
     raft.start()
     found = []
 
@@ -547,6 +550,7 @@ def test_waiting_in_callback_on_notify_thread_raises():
     assert type(found[0]) in (WouldDeadlockError, NotLeaderError)  # the election may still be in progress
     assert [type(error) for error in found[1:]] == [WouldDeadlockError] * 2
     assert "pyraft-n1-notify" in str(found[1])
+    fsm.gate.set()
     raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
