@@ -943,6 +943,7 @@ class FsmRunner:
             FSMFailedError: Always.
         """
         failure = fsm_failure(self.calling, log, error)
+        failure.__cause__ = error  # The future's caller may look at it before it is raised.
         if future is not None:
             future.try_set_exception(failure)
         raise failure from error

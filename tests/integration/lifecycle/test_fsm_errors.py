@@ -2,6 +2,7 @@
 
 import errno
 import os
+import threading
 
 import pytest
 
@@ -125,6 +126,20 @@ def test_is_fatal_decides_whether_server_stops(fatal):
         else:
             assert error is fsm.failure
             assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == 1
+
+
+def test_fatal_error_has_its_cause_when_the_future_completes():
+    class Failing(Recorder):
+        def apply(self, log):
+            may_fail.wait(WAIT_TIMEOUT)
+            raise failure
+
+    may_fail, failure, causes = threading.Event(), MemoryError(), []
+    with local_cluster(Failing, 1) as [raft]:
+        raft.apply(b"x").add_done_callback(lambda future: causes.append(future.exception().__cause__))
+        may_fail.set()
+        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
+    assert causes == [failure]
 
 
 def test_exception_in_is_fatal_stops_server():
