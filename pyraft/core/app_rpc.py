@@ -16,6 +16,7 @@ from ..errors import NotDeliveredError, RaftError, TransportError, UnsupportedPr
 from ..futures import RaftFuture
 from ..messages import AskRequest, AskResponse
 from ..runtime.executor import DaemonExecutor
+from ..runtime.threads import join_across_pauses
 from ..transport.base import IncomingRpc
 from .services import NodeServices
 
@@ -246,7 +247,7 @@ class AppRpc:
             self._senders.join(_JOIN_TIMEOUT)
         if self._handlers.is_terminated:
             return True
-        return self._handlers.join(max(deadline - self._node.runtime.now(), 0.1))
+        return join_across_pauses(self._handlers.join, deadline - self._node.runtime.now())
 
 
 def _handler_error(error: BaseException) -> TransportError:

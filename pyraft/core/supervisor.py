@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..errors import NodeFailedError
-from ..runtime.threads import Task
+from ..runtime.threads import Task, join_across_pauses
 from .app_rpc import AppRpc
 from .apply.disk_fsm import DiskFsm
 from .context import NodeContext
@@ -151,11 +151,11 @@ class Supervisor:
                 f"{grace:g} s"
             )
         context.notifier.stop()
-        if not self._notify_task.join(max(deadline - runtime.now(), 0.1)):
+        if not join_across_pauses(self._notify_task.join, deadline - runtime.now()):
             stuck = stuck or _describe_stuck(self._notify_task, "a future's callback", grace)
             # Use a new thread, because the remaining callbacks may block too.
             rescue = runtime.spawn(f"pyraft-{context.id}-rescue", context.notifier.abandon)
-            rescue.join(max(deadline - runtime.now(), 0.1))
+            join_across_pauses(rescue.join, deadline - runtime.now())
         copier = self._backups.join(deadline)  # Join these last, because the notify thread starts them.
         if copier is not None:
             stuck = stuck or _describe_stuck(copier, "the file object passed to Raft.backup", grace)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from ...errors import RaftError, SnapshotFailedError
 from ...futures import SnapshotFuture
-from ...runtime.threads import Task
+from ...runtime.threads import Task, join_across_pauses
 from ...snapshots.base import SnapshotMeta
 from ..services import NodeServices
 
@@ -50,7 +50,7 @@ class Backups:
         """
         stuck = None
         for future, task in list(self._in_progress.items()):
-            if task is not None and not task.join(max(deadline - self._node.runtime.now(), 0.1)):
+            if task is not None and not join_across_pauses(task.join, deadline - self._node.runtime.now()):
                 stuck = task
                 self._node.notifier.fail([future], self._node.shut_down_error)
         return stuck
