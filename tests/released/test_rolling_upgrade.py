@@ -29,10 +29,9 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
     servers = {id: Server(id, tmp_path / id, members, code=old) for id in IDS}
     try:
         count = len(write(servers, range(10)))
+        # A server that was late for the first election may not vote until it has caught up.
         for server in servers.values():
-            server.ask(
-                "wait", count
-            )  # A server that was late for the first election may not vote before this.
+            server.ask("wait", count)
         for number, id in enumerate(IDS, 1):
             servers[id].process.kill()
             servers[id].process.wait(WAIT_TIMEOUT)

@@ -92,6 +92,10 @@ def test_a_cluster_moves_to_new_machines_although_its_leaders_are_killed(servers
     eventually(lambda: is_ready(new[0]), "n4 is up to date")
     for number in {*writer.acknowledged[:100], *writer.acknowledged[-100:]}:
         assert send_http(new[0], "GET", f"/v1/keys/a/{number}?max_age=inf").body == b"%d" % number
-    capsys.readouterr()
-    eventually(lambda: main([*command, "--json"]) == 0, "a repeated call succeeds")
+
+    def repeat():
+        capsys.readouterr()  # Discard the output of earlier calls.
+        return main([*command, "--json"]) == 0
+
+    eventually(repeat, "a repeated call succeeds")
     assert json.loads(capsys.readouterr().out) == {"steps": [], "done": True}
