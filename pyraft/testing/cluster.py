@@ -81,8 +81,6 @@ class SimCluster(BaseCluster):
             a restart.
     """
 
-    _is_short = False  # Whether ``check`` omits the checks that add load and further failures.
-
     def __init__(
         self,
         servers: int = 5,

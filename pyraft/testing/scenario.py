@@ -466,17 +466,23 @@ def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> S
         "max_append_entries": rng.choice([1, 2, 3, 4096, 4096]),
         "max_uncommitted_entries": rng.choice([3, 65536, 65536]),
     }
+    # Lease reads and fallbacks already use the regular rounds.
+    limits = {name: value for name, value in scenario.limits.items() if name != "direct_reads"}
     client = ClientSpec(0.5 / timeout, keys=2, forward=rng.random() < 0.5)
     if not is_service and Random(f"scenario/{scenario.seed}/tiny batches").random() < 0.4:
         config["max_append_bytes"] = 100  # A few commands fit, but not with the headers of their entries.
+    limits |= rng.choice([{}, {"compact_bytes": 100}])
+    preempts_lines = rng.random() < 0.03 and not is_service  # That makes a run four times as slow.
+    if rng.random() < 0.5:  # Otherwise a leader may send compacted entries from memory instead of a snapshot.
+        limits |= {"recent_entries": 1, "chunk_entries": 0}
     return replace(
         scenario,
-        seconds=min(scenario.seconds, (5 if is_service else 12) * timeout),
+        seconds=min(scenario.seconds, (5 if is_service or preempts_lines else 12) * timeout),
         config=scenario.config | config,
-        limits=scenario.limits | rng.choice([{}, {"compact_bytes": 100}]),
+        limits=limits,
         clients=scenario.clients if is_service else (client,),
         faults=(FaultSpec(Ambush.name, timeout / 4, 0.001),),
-        preempt_lines=0.03 if rng.random() < 0.03 and not is_service else 0.0,
+        preempt_lines=0.03 if preempts_lines else 0.0,
     )
 
 

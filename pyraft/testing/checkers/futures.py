@@ -384,9 +384,11 @@ class ApiCallChecker:
     Attributes:
         checks_read_terms: Whether a read must also reflect every earlier election. That exposes a stale leader
             even if nothing is written, but does not allow for user restores or recoveries.
+        check_evidence: An optional check of each successful call that needs a confirmed leader.
     """
 
     checks_read_terms = False
+    check_evidence: Callable[[TrackedCall], None] | None = None
 
     def __init__(
         self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
@@ -501,6 +503,9 @@ class ApiCallChecker:
                 )
 
     def _check_success(self, checker: _Checkers, call: TrackedCall, value: Any) -> None:
+        needs_leader = call.kind in (ApiCallKind.READ, ApiCallKind.READ_STATE, ApiCallKind.VERIFY)
+        if needs_leader and self.check_evidence is not None:
+            self.check_evidence(call)
         match call.kind:
             case ApiCallKind.READ:
                 self._check_read(checker, call, value)

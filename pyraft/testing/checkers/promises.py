@@ -26,6 +26,9 @@ class PromiseChecker:
     def __init__(self, checker: InvariantChecker, cluster: ClusterView) -> None:
         self._checker, self._cluster = checker, cluster
         self._places: dict[tuple[int, int, int], range] = {}  # by term, sender and request number
+        self._responses: dict[
+            tuple[object, int, int], bytes
+        ] = {}  # the same, with the incarnation for the term
         self._ceded_terms: set[int] = set()  # the terms whose leader has sent TimeoutNow
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
@@ -94,8 +97,12 @@ class PromiseChecker:
 
     def _check_place(self, server: str, request: bytes, response: bytes) -> None:
         """Check that only the leader of the request's term places its commands, and that its response is final."""
-        term, sender, number, _ = _REQUEST.unpack_from(request)
+        term, sender, number, commands = _REQUEST.unpack_from(request)
         is_leader, first, count, _ = _RESPONSE.unpack_from(response)
+        # A former leader cannot answer a query, but remembers its response to the commands until it restarts.
+        receipt = self._cluster.servers[server].group, sender, number
+        if commands and self._responses.setdefault(receipt, response) != response:
+            self._checker.violate("I11", f"{server} gave two responses to copies of one forwarded request")
         if not is_leader:
             return
         checker, place = self._checker, range(first, first + count)

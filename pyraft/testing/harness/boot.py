@@ -147,6 +147,8 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
         if server.restore_delay:
             runtime.sleep(server.restore_delay)
         original_restore(source)
+        if server._fails_restores:
+            raise ValueError("a fault made the restore fail")
         if isinstance(reader, SnapshotReader):
             cluster.checker.restored(server, reader.meta)
         else:

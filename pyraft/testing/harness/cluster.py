@@ -58,6 +58,7 @@ class BaseCluster:
 
     _has_builtin_fsm = False  # Set by subclasses whose state machine keeps nothing in a threading.local.
     _has_mixed_code = False  # Set if the servers run releases that may encode equal results differently.
+    _is_short = False  # Whether ``check`` omits the checks that add load and further failures.
     store_class: type[MinimalSimStore] = SimStore
 
     def __init__(

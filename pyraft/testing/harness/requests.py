@@ -178,6 +178,11 @@ class Requests:
                     "calls submitted it without being rejected",
                 )
 
+    def _has_snapshot_of(self, server: SimServer, log: Log) -> bool:
+        """Return whether a snapshot proves that ``log`` is committed. One of a later term may cover another entry."""
+        positions = self._cluster.checker.seen(server.id).disk.snapshots
+        return any(index >= log.index and term == log.term for index, term in positions)
+
     def _call(self, server: SimServer, kind: ApiCallKind, call: ApiCall, target: str | None = None) -> None:
         raft, calls = server.raft, self._cluster.checker.api_calls
 
@@ -219,6 +224,8 @@ class Requests:
                 )
                 if not is_own or index in self._claimed:
                     return f"was reported as entry {index}, which belongs to another call"
+                if error is not None and not self._has_snapshot_of(server, checker.committed[index]):
+                    return f"was reported as applied, but no snapshot of its term covers entry {index}"
                 self._claimed.add(index)
                 self.served_at = max(self.served_at, started_at)
                 known = list(filter(None, indexes))

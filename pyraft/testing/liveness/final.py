@@ -132,6 +132,8 @@ class FinalChecks:
         if leader is None or leader.raft is None:
             return False
         if self._cluster.network.has_dead_snapshots:
+            if self._cluster._is_short:  # The heartbeats until the timeout would cost as much as ten seeds.
+                self._cluster.network.reset_dead_snapshots()
             # The leader cannot use a caught-up peer while it awaits that peer's snapshot response.
             return False
         last = leader.raft.last_index

@@ -33,7 +33,15 @@ from ...transport._grpc.codec import METHODS, Method
 from ...transport._health import PROBE_SECONDS, PROOF_SECONDS
 from ...transport._snapshot_stream import SnapshotReceiver, SnapshotSender
 from ...transport.base import AppendPipeline, IncomingRpc, RpcHandler, Transport
-from .rpc import SNAPSHOT_CHUNK_BYTES, NetworkWatcher, RpcResult, SimCall, SimPipeline, SimSnapshotStream
+from .rpc import (
+    SNAPSHOT_CHUNK_BYTES,
+    NetworkWatcher,
+    ResponseObserver,
+    RpcResult,
+    SimCall,
+    SimPipeline,
+    SimSnapshotStream,
+)
 from .runtime import SimRuntime
 from .scheduler import Scheduler
 
@@ -78,6 +86,8 @@ class SimNetwork:
         journal: An optional observer of message deliveries.
         call_filter: An optional function that makes each unary RPC on the caller's thread, and may fail it. It
             receives the request and a function that sends it.
+        on_send: An optional observer of each request, with its destination. It returns an observer of the
+            response's arrival.
         on_receive: An optional observer of each request that reaches a server, with its source and destination.
         on_withheld: An optional function that gets each message outside a stream that ``delay_next`` loses, as its
             source, its destination and a function that delivers it after all.
@@ -101,6 +111,7 @@ class SimNetwork:
         self.watchers = list(watchers)
         self.journal: NetworkJournal | None = None
         self.call_filter: Callable[[Request, Callable[[], Response]], Response] | None = None
+        self.on_send: Callable[[str, AnyRequest], ResponseObserver] | None = None
         self.on_receive: Callable[[str, str, AnyRequest], object] | None = None
         self.on_withheld: Callable[[str, str, Callable[[], None]], None] | None = None
         self.is_tampered_with = False
@@ -258,6 +269,12 @@ class SimNetwork:
             raise TransportError(f"address {transport.local_address} is already in use on this network")
         self._transports[transport.local_address] = transport
 
+    def announce(self, src: str, dst: str, request: AnyRequest) -> ResponseObserver:
+        """Tell the observers of a request that is being sent, and return the one that awaits its response."""
+        for watcher in self.watchers:
+            watcher.request_sent(src, dst, request)
+        return None if self.on_send is None else self.on_send(dst, request)
+
     def owns_address(self, transport: SimTransport) -> bool:
         """Return whether ``transport`` still owns its address, rather than a later incarnation."""
         return self._transports.get(transport.local_address) is transport
@@ -271,6 +288,13 @@ class SimNetwork:
     def has_dead_snapshots(self) -> bool:
         """Whether any server is still sending a snapshot over a dead connection."""
         return any(transport.has_dead_snapshot_stream for transport in self._transports.values())
+
+    def reset_dead_snapshots(self) -> None:
+        """Let the senders of snapshots notice their dead connections now."""
+        for transport in self._transports.values():
+            for stream in transport._snapshots_out:
+                if not stream.is_alive:
+                    stream.break_at_sender("the connection is dead")
 
     def is_receiving_snapshot(self, address: str) -> bool:
         """Return whether the server at ``address`` is receiving or installing a snapshot."""

@@ -37,6 +37,7 @@ from .runtime import SimRuntime, SimSignal
 from .scheduler import Scheduler
 
 RpcResult = Response | RaftError
+ResponseObserver = Callable[[object], None] | None
 R = TypeVar("R")
 
 _PROBE_SECONDS = 10.0
@@ -61,6 +62,8 @@ class NetworkView(Protocol):
     watchers: list[NetworkWatcher]
     counts: dict[str, int]
     is_tampered_with: bool
+
+    def announce(self, src: str, dst: str, request: AnyRequest) -> ResponseObserver: ...
 
     def serving(self, address: str) -> TransportView | None: ...
 
@@ -140,6 +143,7 @@ class SimCall:
         self.dst = dst
         self._method = method
         self._payload = b""
+        self._observe: ResponseObserver = None
 
     def prepare_delivery(self, request: Request) -> Callable[[], None]:
         """Encode ``request`` and return the callback that delivers it."""
@@ -148,8 +152,7 @@ class SimCall:
 
     def send(self, request: Request) -> None:
         self._payload = self._method.encode_request(request)
-        for watcher in self._network.watchers:
-            watcher.request_sent(self._src, self.dst, request)
+        self._observe = self._network.announce(self._src, self.dst, request)
         arrive = self._network.track_delivery(request, self._arrive)
         # Application RPCs are delivered at most once, and only to the incarnation that was connected.
         if isinstance(request, AskRequest):
@@ -191,6 +194,8 @@ class SimCall:
                 watcher.response_sent(self.dst, self._src, request, result)
 
         def arrive() -> None:
+            if self._observe is not None:
+                self._observe(result)
             self.finish(decode_result(self._network, self._method.decode_response, is_error, payload))
 
         self._network.send(self.dst, self._src, payload, self._network.track_delivery(result, arrive))
@@ -297,6 +302,7 @@ class SimPipeline(AppendPipeline):
         # The transport that received the first message. Like a connection, the stream stays bound to it.
         self._target: TransportView | None = None
         self._slots: deque[ResponseSlot] = deque()  # the receiver's pending requests, in arrival order
+        self._observers: deque[ResponseObserver] = deque()  # one for each unanswered request
         self._ended = False
         self._failure = ""
 
@@ -306,8 +312,7 @@ class SimPipeline(AppendPipeline):
             raise TransportError(self._describe(self._failure or "the pipeline is closed"))
         payload = PIPELINE.encode_request(request)
         src, dst = self._source.local_address, self._peer.address
-        for watcher in self._network.watchers:
-            watcher.request_sent(src, dst, request)
+        self._observers.append(self._network.announce(src, dst, request))
 
         def work() -> None:
             target, slot = self._target, ResponseSlot()
@@ -367,6 +372,8 @@ class SimPipeline(AppendPipeline):
 
     def _on_response(self, is_error: bool, payload: bytes) -> None:
         result = decode_result(self._network, PIPELINE.decode_response, is_error, payload)
+        if (observe := self._observers.popleft()) is not None:
+            observe(result)
         if self._ended or self._failure:
             return
         if isinstance(result, AppendEntriesResponse):
@@ -413,11 +420,11 @@ class SimSnapshotStream:
         self._target: TransportView | None = None
         self._receiver: SnapshotReceiver | None = None
         self._dead_since: float | None = None
+        self._observe: ResponseObserver = None
 
     def run(self) -> InstallSnapshotResponse:
         payload = encode_install_snapshot(self._request)
-        for watcher in self._network.watchers:
-            watcher.request_sent(self.src, self.dst, self._request)
+        self._observe = self._network.announce(self.src, self.dst, self._request)
         on_start = self._network.track_delivery(self._request, partial(self._on_start, payload))
         self._forward.send(payload, self._receiver_runtime, on_start)
         for _ in range(CHUNKS_AHEAD):
@@ -493,6 +500,8 @@ class SimSnapshotStream:
 
     def _on_response(self, is_error: bool, payload: bytes) -> None:
         result = decode_result(self._network, decode_install_snapshot_response, is_error, payload)
+        if self._observe is not None:
+            self._observe(result)
         if isinstance(result, RaftError):
             error = TransportError(f"{self._sender.what}: {result}")
             error.__cause__ = result

@@ -56,6 +56,7 @@ class SimServer:
         self.fsm_delay = 0.0
         self.restore_delay = 0.0
         self.fsm_error: BaseException | None = None
+        self._fails_restores = False
         # Signals of the clients that are waiting for a response from this incarnation.
         self.callers: dict[SimSignal, None] = {}
 

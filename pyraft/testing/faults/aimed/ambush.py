@@ -21,6 +21,7 @@ from ..process import MAX_DRIFT
 from ..restore import draw_state, restore
 from ..targeted import _others
 from .base import AimedFault
+from .false_start import false_start
 from .triggers import MESSAGE_KINDS, Rule, Triggers
 
 T = TypeVar("T")
@@ -74,7 +75,7 @@ class Ambush(AimedFault):
             operations.append((requests.ask, ("ask",)))
         self._baits += self._some(operations, 0, 2)
         # A restore that fails costs a disk.
-        if self._opening is None and not self._changes_members and rng.random() < 0.3:
+        if self._opening is None and not self._changes_members and rng.random() < 0.5:
             self._baits.append((self._restore, ("snapshot",)))
         blows = [self._cut, self._filter, self._starve_log, self._overtake, self._restart, self._stall]
         blows += [self._depose, self._depose, self._transfer, self._reelect, self._refuse, self._reset]
@@ -101,13 +102,21 @@ class Ambush(AimedFault):
         cluster.clients_wait = rng.random() < 0.5 and bool(cluster.clients)
         if rng.random() < 0.2:
             inject(cluster, rng.choice(SLOW_FAULTS), rng.choice(_others(cluster)), self._timeout / 5)
-        if (roll := rng.random()) < 0.3:
+        if rng.random() < 0.2:  # What the server has promised must survive a restart with another setting.
+            victim.settings = victim.settings | {"lease_reads": rng.random() < 0.3}
+        if len(cluster.servers) > 3 and rng.random() < 0.3:
+            self._dwindle()
+        if (roll := rng.random()) < 0.2:
             self._pass_by(victim)
-        elif roll < 0.5:
+        elif roll < 0.32:
             self._hold_back(victim)
-        elif roll < 0.62:
+        elif roll < 0.52:
+            self._crowd(victim)
+        elif roll < 0.67:
+            self._cut_snapshot_short(victim)
+        elif roll < 0.74:
             self._outrun(victim)
-        elif roll < 0.82:
+        elif roll < 0.88:
             for _ in range(3):
                 self._force_retry(rng.choice(_others(cluster, self._leader()) or [victim]))
         else:
@@ -263,6 +272,70 @@ class Ambush(AimedFault):
         cluster.scheduler.sleep(rng.choice([_ROUND_TRIPS, 1.3 * self._timeout, 1.3 * self._timeout]))
         self._heal()
 
+    def _crowd(self, server: SimServer) -> None:
+        """Let many requests overlap on an erratic network, so that each finds the others half done."""
+        cluster, rng, requests = self._cluster, self._rng, self._requests
+        rare = [bait for bait, _ in self._baits if bait not in (self._overtake, self._unseat)]
+        rare += [requests.transfer, requests.campaign]
+        common = [requests.read, *self._some([requests.read, requests.forward, requests.forward_burst], 1, 2)]
+        self._triggers.noise = rng.choice([0.1, 0.3])
+        for _ in range(12):
+            for request in rng.choices(rare if rng.random() < 0.3 else common, k=2):
+                request(rng.choice([server, self._leader(), rng.choice(_others(cluster))]))
+                cluster.scheduler.sleep(rng.choice([0.0, 0.001, 0.003]))
+            cluster.scheduler.sleep(rng.random() * _ROUND_TRIPS)
+        self._triggers.noise = 0.0
+
+    def _cut_snapshot_short(self, server: SimServer) -> None:
+        """Crash a server, or change its leader, between the steps of taking or installing a snapshot."""
+        cluster, rng = self._cluster, self._rng
+        if server is self._leader() or rng.random() < 0.2:
+            cluster.crash_at(server, "after snapshot")
+            self._requests.snapshot(server)
+        else:
+            self._strand(server)
+            if not self._triggers.wait(["snapshot"], "received", 0, 0.0, self._timeout):
+                return
+            if rng.random() < 0.4:
+                cluster.crash_at(server, rng.choice(["after snapshot", "after compaction"]))
+                cluster.scheduler.wait_until(lambda: not server.is_up, cluster.now + 3 * _ROUND_TRIPS)
+            else:
+                cluster.scheduler.sleep(rng.choice([0.0, 0.001, 0.001]))
+                self._hold(server, "-snapshot-", spares_new=True)
+                successor = rng.choice(_others(cluster, self._leader(), server) or [server])
+                self._change_leader(self._requests.transfer, successor, 2 * _ROUND_TRIPS)
+                cluster.scheduler.sleep(rng.random() * _ROUND_TRIPS)
+                self._heal()
+        cluster.scheduler.sleep(_ROUND_TRIPS)
+        if not server.is_up or rng.random() < 0.3:
+            false_start(cluster, server)
+        self._heal()
+
+    def _strand(self, server: SimServer) -> None:
+        """Let a snapshot, often of a later term, replace the entries that the server's requests wait for."""
+        cluster, rng = self._cluster, self._rng
+        self._add_rule(_others(cluster), [server], _LOG, inf)
+        self._requests.forward(server)
+        self._triggers.wait(["ask"], "answered", 0, rng.choice([0.0, 0.0, inf]), _ROUND_TRIPS)
+        self._requests.read(server)
+        if rng.random() < 0.5:
+            cluster.scheduler.sleep(_ROUND_TRIPS / 2)
+            self._transfer(self._leader())
+        self._triggers.rules.pop()
+        self._overtake(server)
+
+    def _dwindle(self) -> None:
+        """Silence the followers one by one, so that requests meet a bare quorum and then one server less."""
+        cluster, rng, leader = self._cluster, self._rng, self._leader()
+        followers = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
+        for follower in followers[:-1]:
+            cluster.network.hold_back(follower.address, leader.address)
+            self._requests.write(leader, count=1)
+            for reader in (leader, followers[-1]):
+                self._requests.read(reader)
+                cluster.scheduler.sleep(1.2 * _ROUND_TRIPS)
+        self._heal()
+
     def _batter(self, server: SimServer) -> None:
         """Interrupt a request with a few blows in random order."""
         cluster, rng = self._cluster, self._rng
@@ -401,9 +474,12 @@ class Ambush(AimedFault):
         cluster.scheduler.wait_until(lambda: len(committed) > index, cluster.now + 2 * self._timeout)
         cluster.scheduler.sleep(_ROUND_TRIPS)
         for other in _others(cluster, server):
-            self._requests.snapshot(other)
+            if other is leader or self._rng.random() < 0.7:  # A successor may still have the entries.
+                self._requests.snapshot(other)
         cluster.scheduler.sleep(_ROUND_TRIPS)
         rules.pop()
+        if self._rng.random() < 0.7:  # Otherwise the snapshot waits for a lost request to time out.
+            cluster.network.reset(leader.address, server.address)
 
     def _restart(self, server: SimServer) -> None:
         """Stop or crash the server, now or at its next durable step, and usually start it again at once."""

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from math import inf
 from random import Random
 
+from ...checkers.evidence import EvidenceChecker
 from ...checkers.promises import PromiseChecker
 from ...cluster import Fault, SimCluster, SimServer
 from ...harness.requests import Requests
@@ -26,6 +27,9 @@ class AimedFault(Fault):
         self._holds: list[object] = []
         cluster.network.watchers.append(PromiseChecker(cluster.checker, cluster))
         cluster.checker.api_calls.checks_read_terms = True
+        evidence = EvidenceChecker(cluster.checker, cluster)
+        cluster.network.on_send = evidence.follow
+        cluster.checker.api_calls.check_evidence = evidence.check_read
 
     def peace(self, rng: Random) -> float:
         return self.every

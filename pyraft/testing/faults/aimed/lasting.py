@@ -23,6 +23,7 @@ from .triggers import Rule, Triggers
 
 _HUNG_MAIN = "a hung main thread"
 _BACKLOG = "a slow state machine with a backlog"
+_FAULTS = (*LastingFault, _HUNG_MAIN, _BACKLOG, LastingFault.LARGE_MESSAGES_LOST)
 _BACKLOG_COMMANDS = 20
 _NARROW = "loss of large messages to the other followers"
 _SETBACK = "setback in the recovery"
@@ -47,8 +48,10 @@ class Lasting(AimedFault):
             return
         followers = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         minority = followers[: len(followers) // 2]
-        victims = rng.choice([*[[leader]] * 5, minority, *[followers, [leader, *followers]] * 2])
-        fault = rng.choice([*LastingFault, LastingFault.LARGE_MESSAGES_LOST, _HUNG_MAIN, _BACKLOG, _BACKLOG])
+        # A minute has only a few dozen of these runs. Random draws would spare the leader some of the faults.
+        turn = cluster.seed // 5 + len(cluster.strikes)  # About every fifth seed has this fault.
+        victims = [leader] if turn % 2 else rng.choice([minority, *[followers, [leader, *followers]] * 2])
+        fault = _FAULTS[turn // 2 % len(_FAULTS)]
         twist = ""
         if victims == [leader] and fault is not LastingFault.SLOW_LINKS and rng.random() < 0.5:
             twist = _SETBACK
@@ -175,8 +178,9 @@ class Lasting(AimedFault):
         """Inject the faults that need no renewal."""
         cluster = self._cluster
         if fault in (_HUNG_MAIN, _BACKLOG) and cluster.current_leader() is not leader:
+            # Before its first write, the leader sends no heartbeats, so a hang would be no more than a crash.
             cluster.scheduler.wait_until(
-                lambda: cluster.current_leader() is leader, cluster.now + self._timeout
+                lambda: leader.disk.in_flight is not None, cluster.now + self._timeout
             )
         for server in victims:
             if fault == _HUNG_MAIN:

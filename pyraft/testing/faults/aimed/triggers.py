@@ -7,6 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from .... import messages
+from ....errors import NotDeliveredError
 from ....messages import AnyRequest, AnyResponse
 from ...cluster import SimCluster
 from ...sim.disk import StoredSnapshot, Transaction
@@ -20,7 +21,13 @@ _KIND_OF = {
     messages.TimeoutNowRequest: "timeout now",
     messages.InstallSnapshotRequest: "snapshot",
 }
-_REPEATABLE = messages.AppendEntriesRequest, messages.RequestVoteRequest, messages.TimeoutNowRequest
+_REPEATABLE = (
+    messages.AskRequest,
+    messages.AppendEntriesRequest,
+    messages.RequestVoteRequest,
+    messages.TimeoutNowRequest,
+)
+_NOISE_SECONDS = 0.004, 0.012, 0.03  # The longest outlasts a direct round, but causes no election.
 MESSAGE_KINDS = (*_KIND_OF.values(), "heartbeat", "entries", "commit", "other")
 """The kinds of requests. A response has the kind of its request, and forwarded commands travel in an "ask"."""
 
@@ -51,11 +58,13 @@ class Triggers:
 
     Attributes:
         rules: The delays that are in force.
+        noise: The probability that any other message is late. Connections also break or are refused at that rate.
     """
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self.rules: list[Rule] = []
+        self.noise = 0.0
         self._awaited: list[tuple[str, str]] = []
         self._skips = 0
         self._delay = 0.0
@@ -102,6 +111,14 @@ class Triggers:
         self.rules.clear()
         self._stragglers.clear()
 
+    def filter_call(
+        self, request: messages.Request, send: Callable[[], messages.Response]
+    ) -> messages.Response:
+        """Make a call, unless the noise refuses its connection."""
+        if self.noise and _kind(request) in ("ask", "read") and self._rng.random() < self.noise:
+            raise NotDeliveredError("connection refused")
+        return send()
+
     def _keep(self, src: str, dst: str, deliver: Callable[[], None]) -> None:
         key = self._latest_kind, src, dst
         if self._cluster.network.is_tampered_with and sum(s[:3] == key for s in self._stragglers) < 2:
@@ -110,7 +127,7 @@ class Triggers:
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
         kind = _kind(request)
         self._sending(kind, "sent", src, dst)
-        if isinstance(request, _REPEATABLE) and self._rng.random() < (0.5 if kind == "timeout now" else 0.05):
+        if isinstance(request, _REPEATABLE) and self._rng.random() < _repeat_probability(request):
             self._keep(src, dst, partial(self._cluster.network.deliver_again, src, dst, request, 0.0))
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
@@ -137,6 +154,10 @@ class Triggers:
             is_spared = rule.spares_responses and stage == "answered"
             if kind in rule.kinds and (src, dst) in rule.links and not is_spared:
                 seconds = max(seconds, rule.seconds)
+        if self.noise and not seconds and self._rng.random() < self.noise * (2 if kind == "ask" else 1):
+            seconds = self._rng.choice(_NOISE_SECONDS)
+            if stage == "answered" and self._rng.random() < (0.8 if kind == "ask" else 0.1):
+                self._cluster.network.reset(dst, src)
         self._cluster.network.delay_next(src, dst, seconds)
 
     def _fire(self, kind: str, stage: str, *parties: str) -> bool:
@@ -149,6 +170,14 @@ class Triggers:
         self._cluster.scheduler.record("trigger", kind, stage, self._parties, self._delay)
         self._fired.set_without_switch()
         return True
+
+
+def _repeat_probability(request: AnyRequest) -> float:
+    if isinstance(
+        request, messages.AskRequest
+    ):  # Only forwarded commands are guarded against a proxy's retry.
+        return 0.5 if request.data and request.to.startswith("\0apply\0") else 0.0
+    return 0.5 if isinstance(request, messages.TimeoutNowRequest) else 0.05
 
 
 def _kind(request: AnyRequest) -> str:
