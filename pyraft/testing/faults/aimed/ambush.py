@@ -44,6 +44,7 @@ class Ambush(AimedFault):
     def begin(self, cluster: SimCluster, rng: Random) -> None:
         super().begin(cluster, rng)
         self._triggers, requests = Triggers(cluster), self._requests
+        cluster.network.call_filter = self._triggers.filter_call
         self._is_striking = False
         self._curiosity = rng.choice(
             [0.0, 0.1, 0.5]
