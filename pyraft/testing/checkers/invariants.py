@@ -241,6 +241,7 @@ class InvariantChecker:
     def started(self, server: SimServer, raft: Raft) -> None:
         """Check the state that the server loaded from its disk."""
         self.shutdowns.check_started(server, raft)
+        self.timing.reset_election_timer(server.id)  # Loading may have taken longer than a timeout.
 
     def watch(self, server: SimServer, group: TaskGroup, raft: Raft) -> None:
         """Observe an incarnation's published state at every point where one of its threads can be preempted."""

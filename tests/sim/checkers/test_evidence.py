@@ -159,3 +159,13 @@ def test_check_objects_only_to_the_bug(monkeypatch, message):
         monkeypatch.setattr(*bug)
         with pytest.raises(Violation, match=message):
             script(settled)
+
+
+def test_slow_start_does_not_count_as_a_missed_election():
+    with SimCluster(3, 1) as cluster:
+        script = Script(cluster)
+        script.do(script.requests.snapshot, script.follower)
+        script.follower.restore_delay = 3.0
+        cluster.block(script.leader, script.follower)
+
+        script.do(cluster.restart, script.follower)
