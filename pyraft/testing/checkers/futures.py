@@ -250,6 +250,22 @@ def leader_term(server: SimServer) -> int:
     return leadership.term if leadership is not None and leadership.alive else 0
 
 
+def visible_commit(cluster: ClusterView, committed: int) -> int:
+    """Return the index that a read must cover if it begins now, when ``committed`` is the highest committed one.
+
+    A leader raises its commit index just before it passes that index to its other threads. Until a state machine
+    or another server has it, no write can have been acknowledged, and so a read may still miss it.
+    """
+    visible, is_publishing = 0, False
+    for server in cluster.servers.values():
+        if server.raft is not None:
+            node = server.raft._node.context
+            published = (node.leadership or node.state).commit_index
+            is_publishing |= published < node.state.commit_index == committed
+            visible = max(visible, published, node.fsm.applied_index)
+    return min(visible, committed) if is_publishing else committed
+
+
 def _means_not_applied(error: BaseException) -> bool:
     if isinstance(error, RaftShutdownError):
         return not error.outcome_unknown
@@ -340,6 +356,7 @@ class TrackedCall:
 
     Attributes:
         committed: The highest committed index.
+        visible: The index that a read must cover.
         applied: The server's applied index.
         last_led_term: The latest term in which the server had been the leader.
         leader_term: The term that the server was leading, or 0.
@@ -365,6 +382,7 @@ class TrackedCall:
         self.kind = kind
         self.target = target
         self.committed = len(checker.committed) - 1
+        self.visible = visible_commit(cluster, self.committed)
         self.applied = 0 if server.raft is None else server.raft._node.context.fsm.applied_index
         self.last_led_term = seen.last_led_term
         self.leader_term = leader_term(server)
@@ -545,10 +563,10 @@ class ApiCallChecker:
     def _check_read(self, checker: _Checkers, call: TrackedCall, index: int) -> None:
         """Check that the read index covers all entries committed before the call and has been applied."""
         id, seen = call.server.id, checker.seen(call.server.id)
-        if index < call.committed:
+        if index < call.visible:
             self._on_violation(
                 "I13",
-                f"{id} returned read index {index}, but entry {call.committed} was committed before the call",
+                f"{id} returned read index {index}, but entry {call.visible} was committed before the call",
             )
         if index >= len(checker.committed):
             self._on_violation("I13", f"{id} returned read index {index}, which is not committed")

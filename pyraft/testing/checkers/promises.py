@@ -26,9 +26,7 @@ class PromiseChecker:
     def __init__(self, checker: InvariantChecker, cluster: ClusterView) -> None:
         self._checker, self._cluster = checker, cluster
         self._places: dict[tuple[int, int, int], range] = {}  # by term, sender and request number
-        self._responses: dict[
-            tuple[object, int, int], bytes
-        ] = {}  # the same, with the incarnation for the term
+        self._responses: dict[tuple[object, int, int], bytes] = {}  # by incarnation, sender and number
         self._ceded_terms: set[int] = set()  # the terms whose leader has sent TimeoutNow
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:

@@ -17,7 +17,7 @@ from ...errors import NotAppliedError, OutcomeUnknownError, RaftShutdownError, R
 from ...futures import ApplyFuture
 from ...log import Log, LogType
 from ...raft import Raft
-from ..checkers.futures import ApiCallKind, _means_not_applied, leader_term
+from ..checkers.futures import ApiCallKind, _means_not_applied, leader_term, visible_commit
 from ..sim.server import SimServer
 from ..sim.violation import Violation
 from ..sim_kv import encode_command, kv_inside
@@ -67,7 +67,7 @@ class Requests:
     def read(self, server: SimServer) -> None:
         """Make a linearizable read, and have a leader confirm its role."""
         timeout, checker = self._rng.choice(self.timeouts), self._cluster.checker
-        end = len(checker.committed)
+        end = visible_commit(self._cluster, len(checker.committed) - 1) + 1
 
         def check_state() -> None:
             missing = checker.committed[checker.seen(server.id).applied + 1 : end]

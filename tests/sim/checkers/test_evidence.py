@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from math import inf
 from random import Random
@@ -20,6 +21,7 @@ from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.errors import FSMFailedError, StorageError
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster, Violation
+from pyraft.testing.checkers.futures import ApiCallKind
 from pyraft.testing.faults.aimed.errands import Errands
 from pyraft.testing.faults.aimed.false_start import false_start
 from pyraft.testing.faults.aimed.triggers import Rule, Triggers
@@ -169,3 +171,28 @@ def test_slow_start_does_not_count_as_a_missed_election():
         cluster.block(script.leader, script.follower)
 
         script.do(cluster.restart, script.follower)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_read_may_miss_a_commit_only_until_the_leader_acts_on_it(monkeypatch, is_applied):
+    with SimCluster(3, 1) as cluster:
+        script = Script(cluster)
+        script.read()
+        raft, calls = script.leader.raft, cluster.checker.api_calls
+        node, before = raft._node.context, raft.commit_index
+
+        def advance_and_stall(index, advance=node.state.advance_commit):
+            advance(index)
+            if is_applied:
+                node.fsm.committed_up_to(index)
+            node.runtime.sleep(0.3)
+
+        monkeypatch.setattr(node.state, "advance_commit", advance_and_stall)
+        script.requests.write(script.leader, count=1)
+        cluster.run(0.1)
+        assert raft.commit_index > before
+
+        with pytest.raises(Violation, match="committed before the call") if is_applied else nullcontext():
+            calls.track(calls.prepare(script.leader, ApiCallKind.READ), read := raft.read_index())
+            cluster.run(0.1)
+        assert read.result(0) == before

@@ -173,9 +173,8 @@ class Triggers:
 
 
 def _repeat_probability(request: AnyRequest) -> float:
-    if isinstance(
-        request, messages.AskRequest
-    ):  # Only forwarded commands are guarded against a proxy's retry.
+    if isinstance(request, messages.AskRequest):
+        # Only forwarded commands are guarded against a proxy's retry.
         return 0.5 if request.data and request.to.startswith("\0apply\0") else 0.0
     return 0.5 if isinstance(request, messages.TimeoutNowRequest) else 0.05
 
