@@ -372,7 +372,8 @@ class SimPipeline(AppendPipeline):
 
     def _on_response(self, is_error: bool, payload: bytes) -> None:
         result = decode_result(self._network, PIPELINE.decode_response, is_error, payload)
-        if (observe := self._observers.popleft()) is not None:
+        # A script may deliver a response twice.
+        if self._observers and (observe := self._observers.popleft()) is not None:
             observe(result)
         if self._ended or self._failure:
             return
