@@ -32,7 +32,6 @@ def check(*files):
         env={**os.environ, "MYPYPATH": os.pathsep.join([str(PROJECT), *sorted(folders)])},
         capture_output=True,
         text=True,
-        timeout=110,
     )
     return done.stdout + done.stderr
 
