@@ -115,6 +115,23 @@ def lacking_terms(schema: Schema, terms: Iterable[Term]) -> list[Term]:
     return sorted((term for term in terms if not _has(schema, term)), key=pack)
 
 
+def unsupported_terms(schema: Schema, terms: Iterable[Term]) -> list[Term]:
+    """Return those of ``terms`` that no new call may use while a member runs this class, in a fixed order."""
+    return sorted((term for term in terms if not _has(schema, term) or _drops_bit(schema, term)), key=pack)
+
+
+def _drops_bit(schema: Schema, term: Term) -> bool:
+    """Return whether a ``Flag`` discards this unknown bit without an error, as is the default in Python 3.11.2.
+
+    Such a class can replay a call with the bit, but would apply it differently from a class that has the bit.
+    """
+    match term:
+        case "member", name, int(bit) if issubclass(kind := schema.types.find(name), Flag):
+            is_part = any(each.value & bit for each in kind.__members__.values())
+            return not is_part and not getattr(kind(bit), "value", 0)
+    return False
+
+
 def _has(schema: Schema, term: Term) -> bool:
     spec, types = find_method(schema.cls, term[1], "command"), schema.types
     parameters = [] if spec is None else [parameter.name for parameter in spec.parameters]

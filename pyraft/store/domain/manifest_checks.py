@@ -9,7 +9,7 @@ from ...fsm import UpdateNeededError
 from ...log import Log
 from ..calls import MIGRATE, Call, MethodSpec
 from ..codec import TOO_EARLY, pack
-from .fit import Severity, class_facts, class_terms, find_method, lacking_terms
+from .fit import Severity, class_facts, class_terms, find_method, unsupported_terms
 from .machine import Machine, all_versions, class_version, holder_of, is_machine, is_remote, manifest_of
 from .manifest import Manifest, Term, is_default, missing_terms, unpack_manifests
 from .schema import Schema
@@ -35,7 +35,7 @@ def describe_code(owner: Machine, version: int, terms: list[Term]) -> dict[str, 
             sources = class_facts(schema, is_first) | each._replicated.initial_values()
             return {
                 "terms": sorted(declared, key=pack),
-                "lacks": lacking_terms(schema, terms),
+                "lacks": unsupported_terms(schema, terms),
                 "attributes": each._replicated.attribute_names(each),
                 "sources": dict(sorted(sources.items())),
             }

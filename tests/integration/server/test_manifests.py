@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import field, make_dataclass, replace
 from datetime import time
-from enum import Enum, Flag
+from enum import Enum, Flag, FlagBoundary
 from io import BytesIO
 from ipaddress import IPv4Address
 from zoneinfo import ZoneInfo
@@ -154,6 +154,45 @@ def test_defaults_are_no_use_so_the_old_release_can_return(send):
             sim.upgrade(server, Old)
 
         assert send(sim, New.add, Item(4)) == 4
+        assert problems(sim) == [""] * 3
+
+
+def release_with_flags(names, boundary):
+    mode = Flag("Mode", names, boundary=boundary)
+
+    class Modes(Replicated, types=[mode]):
+        @command
+        def can_read(self, mode):
+            return bool(mode.value & 1)
+
+    return Modes, mode
+
+
+def test_release_that_drops_a_removed_flag_still_replays_it():
+    old, mode = release_with_flags("READ WRITE", FlagBoundary.CONFORM)
+    new, _ = release_with_flags("READ", FlagBoundary.CONFORM)
+    with deployed(old) as sim:
+        assert sim.call(old.can_read, mode(3))
+        for server in sim.servers:
+            sim.upgrade(server, new)
+
+        assert sim.call(old.can_read, mode.READ)
+        assert problems(sim) == [""] * 3
+
+
+@pytest.mark.parametrize("boundary", FlagBoundary)
+def test_new_flag_waits_unless_the_old_release_keeps_unknown_bits(boundary):
+    old, _ = release_with_flags("READ", boundary)
+    new, mode = release_with_flags("READ WRITE", boundary)
+    send = ROUTES["apply"]
+    with deployed(old, new, new) as sim:
+        lead(sim, sim.servers[1])
+        assert send(sim, new.can_read, mode.READ)
+        if boundary is not FlagBoundary.KEEP:
+            assert kind_of(send, sim, new.can_read, mode(3)) == ("ClassVersionTooLow", False)
+            sim.upgrade(sim.servers[2], new)
+
+        assert send(sim, new.can_read, mode(3))
         assert problems(sim) == [""] * 3
 
 
