@@ -223,3 +223,15 @@ def test_restore_is_not_acknowledged_before_a_quorum_has_its_first_entry():
         script.release(replication)
         restore.result(10)
         assert script.finish() == [b"a"] and discarded.exception(0)
+
+
+@pytest.mark.parametrize("limit", [3, 4, 5])
+def test_batches_that_commit_in_parts_are_applied_in_order(limit):
+    commands = [b"%d" % number for number in range(12)]
+    with WriteScript(max_append_entries=limit) as (script, n1, _, _):
+        script.isolate(n1)
+        # The requests with which the followers catch up end in the middle of these batches.
+        for start in range(0, len(commands), limit - 1):
+            last = script.write(n1, *commands[start : start + limit - 1])
+        assert script.finish() == commands
+        assert last.result(0) == len(commands)
