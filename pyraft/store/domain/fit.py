@@ -126,7 +126,7 @@ def _drops_bit(schema: Schema, term: Term) -> bool:
     Such a class can replay a call with the bit, but would apply it differently from a class that has the bit.
     """
     match term:
-        case "member", name, int(bit) if issubclass(kind := schema.types.find(name), Flag):
+        case "member", name, int(bit) if bit > 0 and issubclass(kind := schema.types.find(name), Flag):
             is_part = any(each.value & bit for each in kind.__members__.values())
             return not is_part and not getattr(kind(bit), "value", 0)
     return False
