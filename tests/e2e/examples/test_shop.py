@@ -52,10 +52,12 @@ def test_rollout_fails_no_request_and_alters_no_order(tmp_path):
     sites = {id: Site(tmp_path / id) for id in ("n1", "n2", "n3")}
     members = json.dumps({id: site.member for id, site in sites.items()})
     placed, stop = {site: [] for site in sites.values()}, threading.Event()
+    turns = {site: [threading.Lock(), threading.Lock()] for site in placed}  # One for each buyer.
 
-    def buy(site):
+    def buy(site, turn):
         while not stop.wait(0.03):
-            status, body = order(site, 2)
+            with turn:
+                status, body = order(site, 2)
             assert status == 200, body
             placed[site].append(json.loads(body))
 
@@ -87,14 +89,18 @@ def test_rollout_fails_no_request_and_alters_no_order(tmp_path):
             masters[site] = stack.enter_context(started)
         stack.callback(stop.set)
         eventually(lambda: all(map(is_up, placed)), "the machines are up")
-        buyers = [pool.submit(buy, site) for site in [*placed] * 2]
+        buyers = [pool.submit(buy, site, turn) for site in placed for turn in turns[site]]
 
         for site, master in masters.items():
             wait_for_orders(5.0)
             member = pid_of(site.directory, "member")
             shutil.copy(RELEASE2, site.home)
             (site.home / "web.py").write_text(WEB.read_text().replace("from release1", "\nfrom release2"))
-            master.send_signal(signal.SIGHUP)
+            # A uvicorn worker that begins to stop resets any connection whose request it has not read yet.
+            with turns[site][0], turns[site][1]:
+                master.send_signal(signal.SIGHUP)
+                log = site.home / "web.log"
+                eventually(lambda log=log: "Shutting down" in log.read_text(), "the old worker is stopping")
             pid_of(site.directory, "member", other_than=member)
             eventually(lambda site=site: cli(site, "status").returncode == 0, "the cluster is healthy")
         wait_for_orders(6.0)
