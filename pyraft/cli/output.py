@@ -85,11 +85,13 @@ def ensure_standard_streams() -> None:
     sys.stdout = sys.stdout or _open_stream(1)
     sys.stderr = sys.stderr or _open_stream(2)
     original = sys.__stdout__
-    if sys.stdout is original and original and isinstance(original.buffer, io.FileIO):
+    if sys.stdout is original and original and type(original.buffer) is io.FileIO:
         output = _UnbufferedOutput(1, "w", closefd=False)
         output.name = original.name
         sys.stdout = io.TextIOWrapper(output, original.encoding, original.errors, write_through=True)
         sys.stdout.mode = "w"  # type: ignore[misc]
+        # Without this reference, an application that replaces sys.stdout would close the buffer under it.
+        sys.__stdout__ = sys.stdout  # type: ignore[misc]
 
 
 class _UnbufferedOutput(io.FileIO):

@@ -69,6 +69,19 @@ def test_unbuffered_output_is_not_silently_truncated(large_value, command, tmp_p
     assert b"File too large" in ended.stderr
 
 
+def test_application_can_wrap_unbuffered_output_again():
+    """A state machine's module may choose its own encoding in this way when the CLI imports it."""
+    program = """
+import io, sys
+from pyraft.cli import main
+main(["completion", "bash"])
+sys.stdout = io.TextIOWrapper(sys.stdout.buffer, "utf-8")
+print("still open")
+"""
+    output = subprocess.check_output([sys.executable, "-uc", program], env=environment())
+    assert output.endswith(b"still open\n")
+
+
 def test_put_rejects_closed_or_endless_stdin(capsys, monkeypatch):
     unreachable = ["--servers", f"127.0.0.1:{free_ports(1)[0]}", "--timeout", "0.1"]
     monkeypatch.setattr("sys.stdin", None)
