@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 from .errors import ConfigError
 from .runtime.introspection import signature
@@ -37,6 +38,14 @@ Digest = bytes | Callable[[], bytes]
 
 _NOT_A_DIGEST = re.compile(r"(None|bool|int|float|str|list|dict|tuple|set)\b")
 """The return annotations that show a method named ``digest`` to have another purpose."""
+
+NEEDS_SESSIONS = (
+    "No data was lost. Start this member on the same directory with pyraft.server.Server, or pass Sessions(fsm) "
+    "to Raft.open; see docs/how-to/embed-the-server.md"
+)
+
+unserved_sessions: WeakValueDictionary[int, FSM] = WeakValueDictionary()
+"""The ``Sessions`` objects that no server was given, by ``id``. An application's wrapper may hide one."""
 
 
 class FSM(ABC):
@@ -288,6 +297,7 @@ class Capabilities:
         problems: Returns how the code does not fit the state, on any thread.
         command_time: Returns the latest time that a command has seen, in nanoseconds, or 0, on any thread.
         has_stable_digest: Whether pyraft defines the digest, so that releases of the application agree on it.
+        extensions_for: Returns the extensions for a command that the application submits without any.
     """
 
     fsm: FSM
@@ -304,6 +314,7 @@ class Capabilities:
     problems: Callable[[], Sequence[str]] = tuple
     command_time: Callable[[], int] = int
     has_stable_digest: bool = False
+    extensions_for: Callable[[bytes], bytes] | None = None
 
     def capture_digest(self) -> Callable[[], bytes]:
         """Capture the state, and return a function that computes its digest. See the function of this name."""
@@ -341,6 +352,13 @@ def capabilities_of(fsm: FSM) -> Capabilities:
     )
     amend = getattr(type(fsm), "_pyraft_capabilities", None)
     return declared if amend is None else amend(fsm, declared)
+
+
+def lacks_sessions(capabilities: Capabilities) -> bool:
+    """Return whether it is certain that no ``Sessions`` receives the entries. This function is internal."""
+    kind = type(capabilities.fsm)
+    may_be_wrapper = bool(unserved_sessions) and not hasattr(kind, "_pyraft_capabilities")
+    return not hasattr(kind, "_pyraft_has_sessions") and not may_be_wrapper
 
 
 def disk_state(fsm: FSM) -> DiskState | None:

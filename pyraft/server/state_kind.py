@@ -21,11 +21,10 @@ from ..fsm import FSM, OnDiskFSM
 from ..log import LogType
 from ..runtime.fs import write_durably
 from ..store import Replicated, Sessions, Store
-from ..store.dispatch import check_command, expected_version, is_store
+from ..store.dispatch import check_command, is_store
 from ..store.extensions import Do, read_extension
 from ..store.formats import session_snapshot, store_snapshot
 from ..store.formats.log_fit import KIND_FILE
-from ..store.versions import SQLITE_CALLS
 
 _log = logging.getLogger(__name__)
 _STORE, _CUSTOM = b"store", b"custom"
@@ -59,13 +58,6 @@ def _check_switch(marker: Path, recorded: bytes, components: ServerComponents, f
         is_store_data = _is_store_data(components, inner)
     except (RaftError, OSError):  # The startup reports corrupt data, or falls back to an older snapshot.
         return
-    if not recorded and components.store.last_index() > 1 and expected_version(fsm) >= SQLITE_CALLS:
-        _log.warning(
-            "if %s last ran under Raft.open, pause all writes until every member is a Server: this member would "
-            "reject the calls of %s that the others apply. See docs/how-to/embed-the-server.md",
-            marker.parent,
-            name,
-        )
     if isinstance(inner, Store):
         # A subclass may have commands and snapshots of its own.
         if is_store_data is False and (recorded == _CUSTOM or type(inner) is Store):

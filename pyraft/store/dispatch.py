@@ -90,6 +90,18 @@ def expected_version(fsm: FSM) -> int:
     )
 
 
+def rules_in_use(fsm: FSM) -> int:
+    """Return the cluster version whose rules a ``SqliteFSM`` with commands follows, or 0 for other state machines."""
+    inner = _unwrap(fsm)
+    has_commands = hasattr(type(inner), "_pyraft_rules") and inner.__pyraft_schema__.is_declared
+    return int(inner._pyraft_rules()) if has_commands else 0
+
+
+def is_disabled_call(fsm: FSM, data: bytes) -> bool:
+    """Return whether ``data`` is a call that a ``SqliteFSM`` would still pass to ``execute``."""
+    return 0 < rules_in_use(fsm) < SQLITE_CALLS and is_typed(data)
+
+
 def class_versions(fsm: FSM) -> tuple[int, int]:
     """Return the class version of the state and that of this server's code. Both are 1 by default."""
     inner = _unwrap(fsm)

@@ -58,6 +58,9 @@ VALIDATED_DEFAULTS = 5
 CLOCK_RESETS = 5
 """The version from which an entry can set back the time of commands."""
 
+WITHOUT_SESSIONS = 5
+"""The version whose rules apply without ``Sessions``. Never raise it, because such members could not agree when."""
+
 MAX_VERSION = 5
 """The highest cluster version that this code supports."""
 

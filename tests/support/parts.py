@@ -18,6 +18,7 @@ QUICK = (
     "tests/integration/client/test_future_misuse.py",
     "tests/integration/membership/test_changes.py",
     "tests/integration/server/test_correct_applications.py",
+    "tests/integration/server/test_hosts.py",
     "tests/integration/server/test_http.py",
     "tests/integration/server/test_sqlite_commands.py",
     "tests/integration/snapshots/test_snapshots.py",

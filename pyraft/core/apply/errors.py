@@ -14,7 +14,7 @@ from math import inf
 from typing import Any, BinaryIO, NamedTuple
 
 from ...errors import FSMFailedError, NodeFailedError, StorageError
-from ...fsm import UpdateNeededError
+from ...fsm import NEEDS_SESSIONS, Capabilities, UpdateNeededError, lacks_sessions
 from ...futures import RaftFuture
 from ...log import Log
 from ...metrics import Metrics
@@ -24,6 +24,19 @@ from .events import Restore
 _log = logging.getLogger(__name__)
 
 _LOG_INTERVAL = 60.0  # seconds
+_SESSION_TABLE = b"pyraft-sessions-1\n\0\0\0\0"  # See store/formats/session_snapshot.py.
+
+
+class _NeedsSessionsError(Exception):
+    """A snapshot has a session table, which the state machine would take for its own data."""
+
+
+def check_needs_no_sessions(capabilities: Capabilities, source: BinaryIO) -> None:
+    """Raise an error for ``restore_failure`` if only ``Sessions`` can read the snapshot in ``source``."""
+    if lacks_sessions(capabilities) and hasattr(source, "peek"):
+        start = source.peek(64)[:64].removeprefix(b"upgrade-pyraft\n")
+        if start.startswith(_SESSION_TABLE):
+            raise _NeedsSessionsError
 
 
 def describe_restore_error(error: BaseException) -> str:
@@ -41,6 +54,8 @@ def code_mismatch(source: str, error: UpdateNeededError) -> FSMFailedError:
 
 def restore_failure(meta: SnapshotMeta, error: BaseException) -> FSMFailedError:
     """Return the fatal error for a failed ``FSM.restore``."""
+    if isinstance(error, _NeedsSessionsError):
+        return FSMFailedError(f"cannot restore snapshot {meta.id} without client sessions. {NEEDS_SESSIONS}")
     if isinstance(error, UpdateNeededError):
         return code_mismatch(f"snapshot {meta.id}", error)
     return FSMFailedError(

@@ -36,7 +36,7 @@ from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
 from .disk_fsm import DiskFsm, read_to_end, stoppable
-from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
+from .errors import UnreadErrors, check_needs_no_sessions, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
 from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, OutcomeHistory, exception_outcome
@@ -73,6 +73,8 @@ class FsmRunner:
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
         on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
             raise.
+        check_extensions: Called with each entry that has extensions, before its batch is applied. It stops the
+            server by raising.
     """
 
     def __init__(
@@ -110,6 +112,7 @@ class FsmRunner:
         self.has_changed = restored is not None
         self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
         self.on_marker: Callable[[Log], None] = lambda log: None
+        self.check_extensions: Callable[[Log], None] | None = None
         self.metrics = Metrics()
         self.unread_errors = UnreadErrors(server_id, self.metrics)
         self.forwarded = ForwardedOutcomes(runtime, self.unread_errors, fail)
@@ -495,6 +498,10 @@ class FsmRunner:
         before = self.applied_index
         if logs[0].index != before + 1:
             logs, futures = self._skip_applied(logs, futures)
+        if self.check_extensions is not None:
+            for log in logs:
+                if log.extensions:
+                    self.check_extensions(log)
         if self.forwarded.placements and logs:
             futures = self.forwarded.add_futures(logs, futures)
         self._applying = logs
@@ -849,6 +856,7 @@ class FsmRunner:
         self.calling = "restore"
         try:
             with source:
+                check_needs_no_sessions(self.capabilities, source)
                 self._fsm.restore(source)
                 if is_on_disk and not read_to_end(source):
                     open_state(event).close()  # the store verifies it now

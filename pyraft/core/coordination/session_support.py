@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ...configuration import Server
+from ...errors import UnsupportedProtocolError
 from ...fsm import FSM
 from ...futures import RaftFuture
 from ..app_rpc import OlderMemberError
@@ -35,6 +36,37 @@ class SessionSupport:
         call = self.channel.send(member, {}, seconds + (0.0 if peer is None else 2 * peer.round_trip_s))
         call.add_done_callback(lambda _: future.try_set_result(self._shows_lack(member, call)))
         return future
+
+    def find_members_with_sessions(self) -> list[str]:
+        """Block until a member has reported sessions, or the leader has not, and return the IDs of such members.
+
+        Call this method on the FSM thread. It does not wait for a leader during the startup, which may be waiting
+        for this thread, or once the server stops.
+        """
+        node, seconds = self._node, _PLAIN_TIMEOUT
+        while not node.fsm.stopping:
+            leader, retry_at = node.state.leader, node.runtime.now() + _TIMEOUT
+            members = {member.id: member for member in node.state.configuration.servers}
+            if leader is not None:
+                members.setdefault(leader[0], Server(*leader))
+            members.pop(node.id, None)
+            calls = {id: self.channel.send(member, {}, seconds) for id, member in members.items()}
+            answers = {id: self._wait_for_answer(call, seconds) for id, call in calls.items()}
+            deciding = answers.values() if leader is None else [answers.get(leader[0], False)]
+            if any(answers.values()) or None not in deciding or node.state.last_contact is None:
+                return [id for id, has_sessions in answers.items() if has_sessions]
+            node.runtime.signal().wait(max(retry_at - node.runtime.now(), 0.0))
+            seconds = max(seconds, node.config.election_timeout)
+        return []
+
+    def _wait_for_answer(self, call: RaftFuture[bytes], seconds: float) -> bool | None:
+        """Return whether the member reports sessions, or None if it is silent."""
+        done = self._node.runtime.signal()
+        call.add_done_callback(lambda _: done.set())
+        try:
+            return self.channel.result(call).get("has_sessions") is True if done.wait(seconds) else None
+        except Exception as error:
+            return False if isinstance(error, UnsupportedProtocolError) else None
 
     def _shows_lack(self, member: Server, call: RaftFuture[bytes]) -> bool:
         try:

@@ -222,6 +222,8 @@ class Peers:
         committed = max(state.commit_index, state.configurations.committed_index, 1)
         replication = PeerReplication(server, self._leadership, node.runtime.now(), committed + 1)
         commit_position = LogPosition(state.log.term_at(state.commit_index) or 0, state.commit_index)
+        # If a database's first call is not marked, only the state tells a new ``Server`` that it ran.
+        prefers_state = node.fsm.capabilities.extensions_for is not None and node.fsm.has_changed
         replicator = Replicator(
             runtime=node.runtime,
             header=node.header,
@@ -233,7 +235,7 @@ class Peers:
             snapshots=_GuardedSnapshots(node, node.snapshots.for_peer(replication)),
             on_result=partial(self._record_result, server, "entries"),
             on_lost_entries=partial(self._warn_lost_entries, server),
-            restored_index=min(node.fsm.outcomes.start, committed),
+            restored_index=committed if prefers_state else min(node.fsm.outcomes.start, committed),
         )
         heartbeat = Heartbeat(
             runtime=node.runtime,

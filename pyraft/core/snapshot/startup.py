@@ -24,7 +24,7 @@ from ...log import LogType
 from ...logstore.base import LogStore
 from ...runtime.fs import is_io_error
 from ...snapshots.base import SnapshotMeta, SnapshotStore
-from ..apply.errors import restore_failure
+from ..apply.errors import check_needs_no_sessions, restore_failure
 from ..rules.election import LogPosition
 
 _log = logging.getLogger(__name__)
@@ -248,6 +248,7 @@ def _restore(store: SnapshotStore, fsm: FSM, meta: SnapshotMeta) -> None:
         raise StorageError(f"the snapshot store failed to open it: {error!r}") from error
     try:
         with source:
+            check_needs_no_sessions(capabilities_of(fsm), source)
             fsm.restore(source)
         if (receiver := capabilities_of(fsm).configuration_store) is not None:
             receiver.store_configuration(meta.configuration_index, meta.configuration)

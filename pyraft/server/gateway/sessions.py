@@ -189,6 +189,8 @@ class SessionHandler:
     def stop(self) -> None:
         """Stop the session expiry thread."""
         self._expiry.stop()
+        if self.direct_calls is not None:
+            self.direct_calls.stop()
 
     def execute(
         self,

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Protocol
 
 from ...log import Log
 from .. import extensions
-from ..versions import DECIMAL_CONTEXTS, MAX_VERSION
+from ..versions import DECIMAL_CONTEXTS, WITHOUT_SESSIONS
 from .context import CommandContext, current_context
 from .fit import Difference, lacking_terms, manifest_differences, unversioned_migration
 from .manifest import Manifest, Term
@@ -68,7 +68,7 @@ class Bookkeeping(ABC):
         self.clock = 0
         self.is_plain_call = False
         self.has_history = False
-        self.cluster_version = MAX_VERSION
+        self.cluster_version = WITHOUT_SESSIONS
         self.has_executed = False
         self.manifests: dict[int, Manifest] = {}
         self.usable: dict[int, frozenset[Term]] = {}

@@ -36,7 +36,7 @@ from ..codec import command_error
 from ..domain.declaration import declare
 from ..domain.machine import all_versions, holder_of
 from ..domain.schema import Schema, Types
-from ..versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS, SQLITE_CALLS
+from ..versions import INITIAL_VERSION, SAFE_DROPS, SQLITE_CALLS, WITHOUT_SESSIONS
 from .bookkeeping import SqliteBookkeeping, with_calls
 from .database import CHUNK_BYTES, Database, View, find_corruption
 from .digest import FORMAT, hash_contents
@@ -58,6 +58,8 @@ _FILE = re.compile(r"(state-(\d+)\.sqlite)(-wal|-shm|-journal)?")
 _SCHEMA_KEY = "schema"
 """The metadata row with the schema that created the database. It is text, and pyraft's other keys are blobs."""
 _MAGIC = b"SQLite format 3\0"
+_FIRST_CALL = b"without-sessions"
+"""The extensions of the first calls under ``Raft.open``. Without them, a ``Server`` would reject those calls."""
 
 
 class SqliteFSM(OnDiskFSM):
@@ -86,7 +88,7 @@ class SqliteFSM(OnDiskFSM):
 
     # These are class attributes so that a subclass's __init__ need not call this class's.
     __files: _Files | None = None
-    _pyraft_cluster_version = MAX_VERSION  # ``Sessions`` sets it. Without that, there is no cluster version.
+    _pyraft_cluster_version = WITHOUT_SESSIONS  # ``Sessions`` sets it.
 
     __pyraft_schema__: ClassVar[Schema]
 
@@ -180,7 +182,7 @@ class SqliteFSM(OnDiskFSM):
 
     def apply(self, log: Log) -> Any:
         """Run the ``@command`` that ``log`` calls, or else ``execute``, in a savepoint."""
-        version = self._pyraft_cluster_version
+        version = self._pyraft_rules(log.extensions == _FIRST_CALL)
         # A class without commands must stop at a call, unless a wrapper keeps the leader from rejecting one.
         has_calls = self._replicated.is_served or self.__pyraft_schema__.is_declared
         if has_calls and version >= SQLITE_CALLS and is_typed(log.data):
@@ -264,7 +266,24 @@ class SqliteFSM(OnDiskFSM):
             )
         declared = replace(declared, digest_schema=lambda: FORMAT, problems=self._replicated.problems)
         declared = replace(declared, has_stable_digest=type(self).digest is SqliteFSM.digest)
-        return with_calls(self, declared) if self.__pyraft_schema__.is_declared else declared
+        if not self.__pyraft_schema__.is_declared:
+            return declared
+        return replace(with_calls(self, declared), extensions_for=self.__extensions_for)
+
+    def __extensions_for(self, data: bytes) -> bytes:
+        # An application that overrides apply() may expect only its own extensions.
+        is_first = not self._replicated.has_history and type(self).apply is SqliteFSM.apply and is_typed(data)
+        return _FIRST_CALL if is_first else b""
+
+    def _pyraft_rules(self, is_first_call: bool = False) -> int:
+        """Return the cluster version whose rules apply to the next entry. Thread-safe.
+
+        ``Sessions`` starts no calls below ``SQLITE_CALLS``, so a database that has run one began without it. It keeps
+        the rules of the members that have not moved, until the log raises the version that far.
+        """
+        version = self._pyraft_cluster_version
+        has_moved = version < SQLITE_CALLS and (self._replicated.has_history or is_first_call)
+        return WITHOUT_SESSIONS if has_moved and self.__pyraft_schema__.is_declared else version
 
     def _pyraft_query(self) -> AbstractContextManager[None]:
         """Return the context in which a ``@query`` method runs."""

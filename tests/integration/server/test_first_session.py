@@ -134,7 +134,7 @@ def test_an_existing_session_is_not_refused_even_by_a_leader_that_has_yet_to_app
     mixed.gateways["n1"].apply(PUT).result(WAIT_TIMEOUT)
     mixed.stop("n3")
     session = mixed.open_session()
-    mixed.replace("n3", Store())
+    mixed.replace("n3", OpaqueWrapper())  # It reports no sessions, but does not stop at one.
     mixed.replace("n2", Sessions(SlowStore()))
     mixed.serve("n2")
     mixed.elect("n2")

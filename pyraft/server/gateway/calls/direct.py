@@ -17,13 +17,18 @@ from ....errors import EnqueueTimeoutError, NotAppliedError, ReadTimeoutError, W
 from ....futures import RaftFuture
 from ....raft import Raft
 from ....runtime import Runtime
+from ....status import RaftState
 from ....store import Sessions
 from ....store.codec import read_answer
-from ....store.dispatch import call_in
+from ....store.dispatch import call_in, is_disabled_call
 from ....store.extensions import MARK
 from ..versions.requirements import CommandRequirements
 
 _LEADERLESS_SECONDS = 30.0  # As long as a forwarded command waits for a leader.
+_DISABLED = (
+    "the first call of a SqliteFSM needs cluster version 4, which the leader enables once every member runs as a "
+    "Server. Nothing was changed. Start, move or upgrade the other members"
+)
 _SMALL_QUEUE = 64
 """Behind this many calls, a caller waits if it may. The thread that releases them cannot wait for space."""
 
@@ -52,6 +57,8 @@ class DirectCalls:
         # Whoever removes a call's entry decides its outcome, so a call that has expired is never submitted.
         self._deadlines: dict[RaftFuture[Any], float] = {}
         self._drained: RaftFuture[None] = RaftFuture(runtime)
+        self._is_parked = False  # Whether the first call waits for the cluster version, which ``tick`` polls.
+        self._is_stopped = False
 
     def __call__(
         self,
@@ -71,7 +78,7 @@ class DirectCalls:
         if not is_own and len(self._waiting) >= min(_SMALL_QUEUE, capacity):
             with suppress(TimeoutError, WouldDeadlockError):
                 self._drained.result(timeout)
-        if is_own or not (self._waiting or self._requirements.is_new(data)):
+        if is_own or not (self._waiting or self._requirements.is_new(data) or self._is_disabled(data)):
             submit(data, self._remaining(timeout, deadline))
         elif len(self._waiting) >= capacity:
             future.try_set_exception(
@@ -83,14 +90,40 @@ class DirectCalls:
             self._put(_Waiting(data, now, timeout, deadline, future, submit))
 
     def tick(self) -> None:
-        """Fail the waiting calls whose timeout has expired."""
+        """Fail the waiting calls whose timeout has expired, and release those that the cluster version now allows."""
         now = self._runtime.now()
         with self._lock:
             late = [future for future, deadline in self._deadlines.items() if deadline <= now]
+            is_parked, self._is_parked = self._is_parked, False
+        text = (
+            _DISABLED
+            if is_parked
+            else "timed out waiting for a check of the members' code. Nothing was changed"
+        )
         for future in filter(self._claim, late):
-            future.try_set_exception(
-                NotAppliedError("timed out waiting for a check of the members' code. Nothing was changed")
-            )
+            future.try_set_exception(NotAppliedError(text))
+        if is_parked:
+            self._release(0, None)
+
+    def stop(self) -> None:
+        """Fail the calls that would wait for another ``tick``."""
+        self._is_stopped = True
+        self.tick()
+
+    def _is_disabled(self, data: bytes) -> bool:
+        return is_disabled_call(self._sessions, data)
+
+    def _park(self, call: _Waiting) -> bool:
+        """Leave ``call`` to the next ``tick`` and return True, or fail it if it may not wait any longer."""
+        deadline = call.arrived_at + _LEADERLESS_SECONDS if call.deadline == inf else call.deadline
+        may_wait = self._runtime.now() < deadline and self._raft.state is not RaftState.SHUTDOWN
+        with self._lock:
+            if may_wait and not self._is_stopped:
+                self._is_parked = True
+                return True
+        if self._claim(call.future):
+            call.future.try_set_exception(NotAppliedError(_DISABLED))
+        return False
 
     def _claim(self, future: RaftFuture[Any]) -> bool:
         with self._lock:
@@ -116,6 +149,8 @@ class DirectCalls:
         """Submit the waiting calls in order. The future ``check`` has the refusals of the first ``checked``."""
         while True:
             call = self._waiting[0]  # It stays, or a new call would overtake it.
+            if not call.future.done() and self._is_disabled(call.data) and self._park(call):
+                return
             is_new = not call.future.done() and self._requirements.is_new(call.data)
             error = None if check is None else check.exception()
             if is_new and (checked <= 0 or (isinstance(error, ReadTimeoutError) and self._may_wait(call))):

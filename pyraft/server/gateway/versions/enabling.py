@@ -29,7 +29,7 @@ from ....raft import Raft
 from ....runtime import Runtime
 from ....store import Sessions, extensions
 from ....store.calls import pack_migration
-from ....store.dispatch import class_versions, expected_version, required_version
+from ....store.dispatch import class_versions, expected_version, required_version, rules_in_use
 from ....store.versions import INITIAL_VERSION, MAX_VERSION, SIDE_STORE, TRIED_MIGRATIONS, raise_version
 from ..calls.clock import ClockRepair
 from ..calls.manifests import Manifests
@@ -139,6 +139,8 @@ class ClusterVersions:
         if self.enabled().covers(required):
             future.try_set_result(None)
             return future
+        # A database from ``Raft.open`` should not return to older rules.
+        preferred = max(preferred, rules_in_use(self._sessions))
         with self._lock:
             self._attempts = {key: attempt for key, attempt in self._attempts.items() if not attempt.done()}
             if self._attempts.setdefault((required, is_requested), future) is not future:

@@ -1,0 +1,72 @@
+"""Stop a member without ``Sessions`` before it misapplies an entry that a ``Server`` wrote.
+
+Such a member would apply a retry twice and the opening of a session as a command, and the sessions in its state
+on disk would fall behind. A cluster whose members have all returned to ``Raft.open`` treats these entries alike,
+so it keeps running unless one is a retry.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from ..core.node import Node
+from ..errors import ConfigError, FSMFailedError
+from ..fsm import NEEDS_SESSIONS, lacks_sessions
+from ..log import COMMAND, Log
+
+_MARK = b"pyraft"  # As in ``store.extensions``, which most applications never have to import.
+
+
+class SessionGuard:
+    """The check of the entries that have extensions. It runs on the FSM thread."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._next_numbers: dict[int, int] = {}  # By session.
+        self._asked_in_term = 0
+        self._replays_up_to = node.context.state.log.last.index
+
+    def check(self, log: Log) -> None:
+        """Raise FSMFailedError if ``log`` must not be applied without sessions."""
+        capabilities = self._node.context.fsm.capabilities
+        if (
+            log.type is not COMMAND
+            or not log.extensions.startswith(_MARK)
+            or not lacks_sessions(capabilities)
+        ):
+            return
+        from ..store.extensions import Do, End, Open, read_extension
+
+        with suppress(ConfigError):  # The extensions are the application's own.
+            extension = read_extension(log)
+            if type(extension) is Do and not extension.session and not extension.ttl:
+                return
+            # A ``Replicated`` rejects a setting as a command, and has no stored settings that could fall behind.
+            is_harmless = capabilities.schema is not None and capabilities.disk is None
+            if isinstance(extension, Open | Do | End) or not is_harmless or log.index > self._replays_up_to:
+                self._check_members(log)
+            if isinstance(extension, Open):
+                self._next_numbers[log.index] = 1
+            elif isinstance(extension, Do) and extension.session:
+                if extension.number != self._next_numbers.get(extension.session, extension.number):
+                    raise _refusal(log, "it repeats or overtakes a command of the same client")
+                self._next_numbers[extension.session] = extension.number + 1
+
+    def _check_members(self, log: Log) -> None:
+        context = self._node.context
+        if log.term <= self._asked_in_term:
+            return
+        self._asked_in_term = context.state.hard_state.term
+        if ids := self._node.session_support.find_members_with_sessions():
+            raise _refusal(log, f"other members apply it with sessions ({', '.join(ids)})")
+        context.log.warning(
+            "entry %d is meant for client sessions, which this member lacks, so its state machine receives it "
+            "as a command. Unless every member has returned to Raft.open, rebuild this one as a Server",
+            log.index,
+        )
+
+
+def _refusal(log: Log, reason: str) -> FSMFailedError:
+    return FSMFailedError(
+        f"cannot apply entry {log.index} without client sessions: {reason}. {NEEDS_SESSIONS}"
+    )
