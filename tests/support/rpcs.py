@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from queue import SimpleQueue
+from queue import Queue
 
 from pyraft.configuration import Configuration, Server
 from pyraft.log import Log, LogType
@@ -38,7 +38,7 @@ class QueueingHandler:
     """A handler that queues requests without responding."""
 
     def __init__(self):
-        self.received = SimpleQueue()
+        self.received = Queue()
 
     def receive(self, rpc):
         self.received.put(rpc)

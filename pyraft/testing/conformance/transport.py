@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from typing import BinaryIO, cast
 
 from ...configuration import Configuration, Server, Suffrage
@@ -48,7 +48,7 @@ class _SnapshotReceiver:
         self.started = threading.Event()
         self.may_read = threading.Event()
         self.may_read.set()
-        self.outcome: SimpleQueue[tuple[InstallSnapshotRequest, bytes | Exception]] = SimpleQueue()
+        self.outcome: Queue[tuple[InstallSnapshotRequest, bytes | Exception]] = Queue()
         self._response = response
         self._max_bytes = max_bytes
         handler.on_snapshot = self._read

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from io import RawIOBase
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from traceback import walk_stack
 from types import TracebackType
 from typing import Any, Generic, TypeVar
@@ -49,7 +49,7 @@ class _Handler:
 
     def __init__(self, respond: Callable[[Request], Response | RaftError | None] | None) -> None:
         self.respond = respond
-        self.received: SimpleQueue[IncomingRpc] = SimpleQueue()
+        self.received: Queue[IncomingRpc] = Queue()
         self.on_snapshot: _OnSnapshot = lambda request, source: TransportError("unexpected snapshot")
 
     def receive(self, rpc: IncomingRpc) -> None:
@@ -146,7 +146,7 @@ class _RecordedPipeline:
     """A pipeline under test, with a queue of the responses and errors passed to its callbacks."""
 
     def __init__(self, pair: _Pair) -> None:
-        self.events: SimpleQueue[AppendEntriesResponse | RaftError] = SimpleQueue()
+        self.events: Queue[AppendEntriesResponse | RaftError] = Queue()
         self.pipeline: AppendPipeline = _call_with_timeout(
             lambda: pair.a.pipeline(pair.peer, self.events.put, self.events.put)
         )
@@ -175,7 +175,7 @@ class _BackgroundCall(Generic[T]):
     """A function call that runs on a background thread."""
 
     def __init__(self, function: Callable[[], T]) -> None:
-        self._done: SimpleQueue[tuple[T] | BaseException] = SimpleQueue()
+        self._done: Queue[tuple[T] | BaseException] = Queue()
         self.timed_out = False
         self._thread = threading.Thread(
             target=self._run, args=(function,), daemon=True, name="check-transport"

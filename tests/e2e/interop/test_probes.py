@@ -1,7 +1,7 @@
 """Tests that the probes of idle connections are harmless to Go servers."""
 
 from contextlib import closing
-from queue import SimpleQueue
+from queue import Queue
 
 from pyraft import Server
 from pyraft.messages import AppendEntriesRequest, RpcHeader
@@ -26,7 +26,7 @@ def test_probes_neither_change_an_empty_server_nor_make_it_disconnect(
         closing(kind("127.0.0.1:0")) as sender,
     ):
         cluster.start()
-        member, events = cluster.of("go"), SimpleQueue()
+        member, events = cluster.of("go"), Queue()
         with closing(LossyProxy(member.address)) as proxy:
             peer, before = Server(member.id, proxy.address), member.status()
             connections = sender._connect(peer)

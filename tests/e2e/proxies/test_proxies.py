@@ -152,7 +152,7 @@ def test_cli_works_while_a_member_is_down(proxy, members, cli):
 def cli_watch(proxy, prefix):
     """Run ``pyraft watch`` and yield a queue of the lines that it prints."""
     command = [sys.executable, "-m", "pyraft", "watch", prefix, "--servers", proxy.clients]
-    lines = queue.SimpleQueue()
+    lines = queue.Queue()
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment()) as process:
         reader = threading.Thread(target=lambda: [lines.put(line) for line in process.stdout])
         reader.start()

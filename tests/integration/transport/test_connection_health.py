@@ -3,7 +3,7 @@
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -26,7 +26,7 @@ class Link:
     """Two transports with a proxy between them. The receiver leaves ``POLL`` and ``SLOW_APPEND`` in ``held``."""
 
     def __init__(self, make):
-        self.received, self.held, self.events = [], [], SimpleQueue()
+        self.received, self.held, self.events = [], [], Queue()
         self.sender, self.proxy = make(), LossyProxy(make(self).local_address)
         self.peer = Server("b", self.proxy.address)
 

@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from contextlib import closing, suppress
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -106,7 +106,7 @@ def send(pair, source, size):
     """Start sending a snapshot, and return a queue that receives the response or the error."""
     sender, address = pair
     snapshot = InstallSnapshotRequest(HEADER, 7, 42, 6, MEMBERS, 1, size)
-    outcome = SimpleQueue()
+    outcome = Queue()
 
     def run():
         try:

@@ -6,7 +6,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack, closing, suppress
-from queue import SimpleQueue
+from queue import Queue
 from types import SimpleNamespace
 
 import grpc
@@ -72,7 +72,7 @@ def succeeds(sender, receiver):
 
 def open_pipeline(sender, receiver):
     """Send one request on a new pipeline, and return the pipeline and the queue of its responses and errors."""
-    events = SimpleQueue()
+    events = Queue()
     pipeline = sender.pipeline(peer_of(receiver), events.put, events.put)
     with suppress(TransportError):
         pipeline.send(HEARTBEAT)

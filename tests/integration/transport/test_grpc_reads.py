@@ -1,7 +1,7 @@
 """The gRPC stream of heartbeats on which a leader confirms reads."""
 
 from dataclasses import replace
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -22,7 +22,7 @@ def kind():
 
 class Stream:
     def __init__(self, client, server, header=HEADER):
-        self._events, self.request = SimpleQueue(), AppendEntriesRequest(header, 7)
+        self._events, self.request = Queue(), AppendEntriesRequest(header, 7)
         self.pipeline = client._pipeline_for_reads(peer_of(server), self._events.put, self._events.put)
 
     def outcome(self):
@@ -34,7 +34,7 @@ class Stream:
 
 
 def test_heartbeats_share_neither_a_stream_nor_a_connection_with_entries(make):
-    client, server, events = make(), make(Answering()), SimpleQueue()
+    client, server, events = make(), make(Answering()), Queue()
     entries, stream = client.pipeline(peer_of(server), events.put, events.put), Stream(client, server)
     for number in range(3):
         entries.send(append(number))

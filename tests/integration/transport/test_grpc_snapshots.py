@@ -8,7 +8,7 @@ import threading
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Queue
 
 import grpc
 import pytest
@@ -44,7 +44,7 @@ class Storing:
     """A handler that waits for ``proceed``, reads a snapshot, and records the data or the error."""
 
     def __init__(self, reads=10**9):
-        self.began, self.outcomes = SimpleQueue(), SimpleQueue()
+        self.began, self.outcomes = Queue(), Queue()
         self.proceed = threading.Event()
         self.proceed.set()
         self.reads = reads
@@ -95,7 +95,7 @@ def send(client, address, size, source, timeout=600.0, is_over=lambda: False, he
 
 def soon(function):
     """Run ``function`` on a new thread, and return a queue that receives its result or exception."""
-    outcome = SimpleQueue()
+    outcome = Queue()
 
     def run():
         try:

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from contextlib import closing, suppress
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 
 import grpc
 import pytest
@@ -112,7 +112,7 @@ def test_frozen_peer_keeps_its_pipeline_and_is_reached_again_after_it_resumes(ma
     try:
         peer = Server("b", server.stdout.readline().strip())
         transport = make()
-        events = SimpleQueue()
+        events = Queue()
         pipeline = transport.pipeline(peer, events.put, events.put)
         pipeline.send(append(1))
         assert isinstance(events.get(timeout=10), AppendEntriesResponse)
@@ -288,7 +288,7 @@ def test_malformed_response_raises_transport_error(make, answer):
     port = foreign.add_insecure_port("127.0.0.1:0")
     foreign.start()
     try:
-        peer, events = Server("b", f"127.0.0.1:{port}"), SimpleQueue()
+        peer, events = Server("b", f"127.0.0.1:{port}"), Queue()
         transport = make()
         with pytest.raises(TransportError, match="invalid response"):
             transport.call(peer, VOTE, 10)
@@ -304,7 +304,7 @@ def test_malformed_response_raises_transport_error(make, answer):
 def test_oversized_message_fails_without_affecting_later_calls(make):
     server = make(Answering(), max_message_bytes=100_000)
     client = make()
-    peer, events = peer_of(server), SimpleQueue()
+    peer, events = peer_of(server), Queue()
     with pytest.raises(TransportError, match="RESOURCE_EXHAUSTED"):
         client.call(peer, append(1, size=200_000), 10)
     pipeline = client.pipeline(peer, events.put, events.put)
@@ -340,7 +340,7 @@ def test_handler_exception_is_returned_to_the_caller(make, caplog):
 
 def test_newer_pipeline_from_the_same_server_replaces_the_older(make):
     server = make(Answering())
-    older, newer, other = SimpleQueue(), SimpleQueue(), SimpleQueue()
+    older, newer, other = Queue(), Queue(), Queue()
     client = make()
     first = client.pipeline(peer_of(server), older.put, older.put)
     first.send(append(1))
@@ -365,7 +365,7 @@ def test_streams_do_not_starve_vote_requests_of_workers(make, monkeypatch):
     monkeypatch.setattr(module, "_MAX_INBOUND_STREAMS", 4)
     server = make(Answering())
     client = make()
-    events = [SimpleQueue() for _ in range(12)]
+    events = [Queue() for _ in range(12)]
     for number, queue in enumerate(events):
         stream = client.pipeline(peer_of(server), queue.put, queue.put)
         with suppress(TransportError):  # the stream may already have been rejected
@@ -379,7 +379,7 @@ def test_streams_do_not_starve_vote_requests_of_workers(make, monkeypatch):
 def test_stream_read_ahead_is_bounded(make, monkeypatch):
     monkeypatch.setattr(grpc_server, "_MAX_PENDING", 4)
     handler = QueueingHandler()
-    server, events = make(handler), SimpleQueue()
+    server, events = make(handler), Queue()
     stream = make().pipeline(peer_of(server), events.put, events.put)
     for number in range(20):
         stream.send(append(number))
@@ -417,7 +417,7 @@ def names_of_new_threads(before):
 
 def test_forgetting_a_peer_stops_its_threads(make):
     server = make(Answering())
-    client, events = make(), SimpleQueue()
+    client, events = make(), Queue()
     before = set(threading.enumerate())
     for _ in range(3):
         stream = client.pipeline(Server("gone", server.local_address), events.put, events.put)
@@ -434,14 +434,14 @@ def test_pipelines_leak_no_threads(make):
     assert client.call(peer_of(server), VOTE, 10) == GRANTED
     before = {t for t in threading.enumerate() if "spin" not in t.name}
     for _ in range(20):
-        events = SimpleQueue()
+        events = Queue()
         stream = client.pipeline(peer_of(server), events.put, events.put)
         stream.send(append(1))
         events.get(timeout=10)
         stream.close()
     nobody = Server("b", "127.0.0.1:1")
     for _ in range(5):  # pipelines that never connect must not leak threads either
-        errors = SimpleQueue()
+        errors = Queue()
         client.pipeline(nobody, print, errors.put)
         assert isinstance(errors.get(timeout=10), TransportError)
     eventually(lambda: not [n for n in names_of_new_threads(before) if "stream" in n or "consume" in n])
@@ -467,7 +467,7 @@ def test_server_recovers_after_failing_to_start_a_thread(make, monkeypatch):
 
 
 def test_pipeline_fails_if_its_thread_cannot_start_and_the_next_one_works(make, monkeypatch):
-    client, peer, events = make(), peer_of(make(Answering())), SimpleQueue()
+    client, peer, events = make(), peer_of(make(Answering())), Queue()
 
     def fail_to_start(*args):
         raise RuntimeError("can't start new thread")
@@ -483,7 +483,7 @@ def test_pipeline_fails_if_its_thread_cannot_start_and_the_next_one_works(make, 
 def test_close_during_incoming_calls_does_not_hang(make):
     """Every call ends with a response or a TransportError."""
     server, client = make(QueueingHandler()), make()
-    outcomes = SimpleQueue()
+    outcomes = Queue()
 
     def call_until_refused():
         while True:

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 
 import pytest
 
@@ -69,7 +69,7 @@ def append(number):
 
 class Stream:
     def __init__(self, servers, src="n1", dst="n2"):
-        self.events = SimpleQueue()
+        self.events = Queue()
         self.pipeline = servers[src].pipeline(Server(dst, dst), self.events.put, self.events.put)
 
     def next(self):
@@ -204,7 +204,7 @@ def test_call_to_an_unknown_address_fails_immediately(network, servers):
 
 
 def test_messages_are_delivered_without_copying(network):
-    received = SimpleQueue()
+    received = Queue()
 
     class Handler:
         def receive(self, rpc):

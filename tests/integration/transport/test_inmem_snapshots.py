@@ -2,7 +2,7 @@
 
 import threading
 from io import BytesIO
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -18,7 +18,7 @@ DATA = bytes(range(256)) * 4096  # 8 chunks
 
 class Storing:
     def __init__(self):
-        self.outcomes = SimpleQueue()
+        self.outcomes = Queue()
         self.proceed = threading.Event()
         self.proceed.set()
 
@@ -107,7 +107,7 @@ def test_lost_response_raises_transport_error(network, servers, answer):
 def test_partition_fails_a_snapshot_in_flight(network, servers):
     waiting = handler(servers)
     waiting.proceed.clear()
-    outcome = SimpleQueue()
+    outcome = Queue()
 
     def run():
         try:
@@ -151,7 +151,7 @@ def test_source_may_reuse_its_buffer(servers):
 def test_restarted_receiver_does_not_resume_a_partial_snapshot(network, servers):
     waiting = handler(servers)
     waiting.proceed.clear()
-    outcome = SimpleQueue()
+    outcome = Queue()
 
     def run():
         try:

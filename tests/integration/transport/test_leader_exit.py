@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 from contextlib import ExitStack, suppress
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -33,7 +33,7 @@ class Watching(Answering):
 
 
 def open_and_close_pipeline(leader, follower):
-    replies = SimpleQueue()
+    replies = Queue()
     pipeline = leader.pipeline(peer_of(follower), replies.put, replies.put)
     pipeline.send(append(1))
     assert replies.get(timeout=WAIT_TIMEOUT).success

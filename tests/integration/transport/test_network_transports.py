@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from contextlib import closing, suppress
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -52,7 +52,7 @@ def test_invalid_peer_address_raises_transport_error(make, address):
     transport = make()
     with pytest.raises(TransportError):
         transport.call(Server("b", address), VOTE, 2)
-    errors = SimpleQueue()
+    errors = Queue()
     with suppress(TransportError):
         transport.pipeline(Server("b", address), print, errors.put).send(append(1))
         assert isinstance(errors.get(timeout=10), TransportError)
@@ -67,7 +67,7 @@ def test_mutual_tls(kind, make, authority, caplog):
         refused = make(tls=remote)
         with pytest.raises(TransportError):
             refused.call(peer, VOTE, 10)
-        errors = SimpleQueue()
+        errors = Queue()
         with suppress(TransportError):
             pipeline = refused.pipeline(peer, lambda _: None, errors.put)
             pipeline.send(append(1))

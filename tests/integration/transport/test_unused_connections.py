@@ -1,7 +1,7 @@
 """Tests that connections to former peers do not accumulate as servers are replaced."""
 
 from contextlib import closing
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.support.rpcs import GRANTED, VOTE, Answering, append
 @pytest.mark.parametrize("kind", [GrpcTransport, TcpTransport])
 def test_unused_connections_are_closed_when_a_new_peer_is_contacted(kind, monkeypatch):
     monkeypatch.setattr(network, "IDLE_SECONDS", 0.0)
-    answers = SimpleQueue()
+    answers = Queue()
     with (
         closing(kind("127.0.0.1:0")) as client,
         closing(kind("127.0.0.1:0")) as server,

@@ -4,7 +4,7 @@ import importlib
 import threading
 from contextlib import suppress
 from dataclasses import replace
-from queue import SimpleQueue
+from queue import Queue
 from types import SimpleNamespace
 
 import pytest
@@ -58,7 +58,7 @@ class BrokerTransport(BytesTransport):
         self.topics[self.local_address] = handler
 
     def request(self, address, data, timeout):
-        self.replies.append(reply := SimpleQueue())
+        self.replies.append(reply := Queue())
 
         def deliver():
             with suppress(KeyError, TransportError):
@@ -216,7 +216,7 @@ class RepeatsReplies(Broken):
 
 class WaitsForEachReply(Broken):
     def pipeline(self, peer, on_reply, on_error):
-        done = SimpleQueue()
+        done = Queue()
 
         class Waiting(Pipe):
             def send(self, request):

@@ -21,7 +21,7 @@ checks = importlib.import_module("pyraft.testing.check_transport")
 
 
 class SimQueue:
-    """A replacement for ``queue.SimpleQueue`` for the threads of one simulation."""
+    """A replacement for ``queue.Queue`` for the threads of one simulation."""
 
     runtime: SimRuntime
 
@@ -90,7 +90,7 @@ def scheduler(monkeypatch):
         ),
     )
     set_in_all(monkeypatch, "time", SimpleNamespace(monotonic=runtime.now, sleep=runtime.sleep))
-    set_in_all(monkeypatch, "SimpleQueue", SimQueue)
+    set_in_all(monkeypatch, "Queue", SimQueue)
     yield scheduler
     scheduler.kill(scheduler.world)
 

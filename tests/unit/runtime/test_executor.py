@@ -1,7 +1,7 @@
 """Tests for the executor used by the gRPC server."""
 
 import threading
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -19,7 +19,7 @@ class Limited(ThreadRuntime):
 
     def __init__(self):
         super().__init__()
-        self.refused = SimpleQueue()
+        self.refused = Queue()
 
     def spawn(self, name, run):
         if self.full:
@@ -71,7 +71,7 @@ def test_threads_are_joined_in_start_order(make):
 
 
 def test_threads_start_on_demand_up_to_the_limit(make):
-    workers, gate, started = make(limit=3), threading.Event(), SimpleQueue()
+    workers, gate, started = make(limit=3), threading.Event(), Queue()
     jobs = [workers.submit(lambda: (started.put(1), gate.wait(10))) for _ in range(8)]
     for _ in range(3):
         started.get(timeout=10)
@@ -100,7 +100,7 @@ def test_idle_threads_exit(make):
 
 
 def test_concurrent_submits_succeed_while_threads_start_and_exit(make):
-    workers, results = make(idle_seconds=0.0005, limit=3), SimpleQueue()
+    workers, results = make(idle_seconds=0.0005, limit=3), Queue()
 
     def submit():
         for number in range(200):

@@ -5,7 +5,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from math import inf
-from queue import SimpleQueue
+from queue import Queue
 
 import pytest
 
@@ -17,7 +17,7 @@ class NameServer:
     """A ``getaddrinfo`` that blocks until the test provides each answer."""
 
     def __init__(self):
-        self.questions, self.answers = SimpleQueue(), SimpleQueue()
+        self.questions, self.answers = Queue(), Queue()
 
     def __call__(self, host, port, **options):
         self.questions.put(host)
@@ -89,7 +89,7 @@ def test_a_forked_child_does_not_wait_for_the_lookup_of_its_parent(dns, resolver
     dns.questions.get(timeout=30)
     if not (pid := os.fork()):
         try:
-            dns.answers = SimpleQueue()
+            dns.answers = Queue()
             dns.answers.put(["127.0.0.1"])
             resolver.resolve("db", ThreadRuntime().now() + 20)
         finally:
@@ -101,7 +101,7 @@ def test_a_forked_child_does_not_wait_for_the_lookup_of_its_parent(dns, resolver
 def test_frequent_retries_cause_few_lookups_and_still_find_a_new_address(dns, resolver, monkeypatch, answer):
     def resolve_at(now, ips, **options):
         monkeypatch.setattr(ThreadRuntime, "now", lambda _: now)
-        dns.answers = SimpleQueue()
+        dns.answers = Queue()
         dns.answers.put(ips)
         with suppress(OSError):
             return resolver.resolve("db", inf, **options)

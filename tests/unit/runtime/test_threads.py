@@ -11,7 +11,9 @@ import pytest
 from pyraft.errors import ForkedProcessError
 from pyraft.runtime.process import ForkGuard
 from pyraft.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime, ThreadSignal
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.interrupting import interrupted_at_each_line
+from tests.support.signals import signal_stream
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()
@@ -437,3 +439,59 @@ def test_inbox_honors_a_deadline_that_passes_just_as_the_wait_begins(monkeypatch
     monkeypatch.setattr("pyraft.runtime.threads.time", SimpleNamespace(monotonic=lambda: 0.0))
     for _ in range(20_000):
         assert ThreadInbox().take(1e-9) is None
+
+
+# -- timed waits --
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        lambda seconds: ThreadInbox().take(later(seconds)),
+        lambda seconds: RUNTIME.signal().wait(seconds),
+        lambda seconds: RUNTIME.caller_signal().wait(seconds),
+        lambda seconds: threading.main_thread().join(seconds),
+    ],
+    ids=["inbox", "signal", "caller", "join"],
+)
+def test_timed_waits_end_despite_handled_signals(wait):
+    with signal_stream():
+        assert in_thread(lambda: any(wait(seconds) for seconds in [0.003] * 20 + [0.05]))() is False
+
+
+def test_event_put_at_any_point_of_a_timed_take_wakes_the_owner():
+    def make():
+        inbox, taken, deadline = ThreadInbox(), [], later()
+
+        def check():
+            assert taken == ["a"]
+            assert time.monotonic() < deadline
+
+        return lambda: taken.append(inbox.take(deadline)), lambda: inbox.put("a"), check
+
+    interrupted_at_each_line(ThreadInbox.take, make)
+
+
+def test_leftover_wakeup_does_not_end_a_wait_early():
+    inbox = ThreadInbox()
+    for _ in range(3):
+        deadline = later(0.01)
+        assert inbox.take(deadline) is None
+        assert time.monotonic() >= deadline
+        inbox.put("a")
+        assert inbox.take() == "a"
+
+
+def test_interrupted_put_wakes_the_owner():
+    def interrupt():
+        raise KeyboardInterrupt
+
+    inbox = ThreadInbox()
+    inbox._queue = ClosedDuringPut(inbox._queue, interrupt, "after")
+    joined = in_thread(lambda: inbox.take(later(10 * WAIT_TIMEOUT)))
+    eventually(lambda: inbox._needs_wakeup)
+
+    with pytest.raises(KeyboardInterrupt):
+        inbox.put("a")
+
+    assert joined() == "a"

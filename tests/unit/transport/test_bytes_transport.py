@@ -5,7 +5,7 @@ import itertools
 import random
 import threading
 from contextlib import closing, suppress
-from queue import SimpleQueue
+from queue import Queue
 from zlib import crc32
 
 import pytest
@@ -50,7 +50,7 @@ class Storing(Answering):
     """Queues the data of each snapshot, or the error that ended it."""
 
     def __init__(self):
-        self.stored = SimpleQueue()
+        self.stored = Queue()
         self.may_read = threading.Event()
         self.may_read.set()
 
@@ -197,7 +197,7 @@ def test_response_is_not_delivered_as_a_request(loop):
 
 @pytest.mark.parametrize(("size", "batches"), [(1, [64, 6]), (600 * KIB, [2, 1])])
 def test_pipeline_batches_what_was_queued_during_a_round_trip(loop, size, batches):
-    sent, replies, released = SimpleQueue(), SimpleQueue(), threading.Event()
+    sent, replies, released = Queue(), Queue(), threading.Event()
 
     def link(data):
         sent.put(len(decode_frame(data)[0]))
