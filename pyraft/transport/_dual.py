@@ -21,6 +21,7 @@ import ssl
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from typing import Any, BinaryIO
 
 from .._addresses import is_wildcard_host
@@ -34,7 +35,7 @@ from ..messages import (
     Response,
 )
 from ._grpc.server import CallerFilter
-from ._tcp.client import FOREVER, ConnectionPool
+from ._tcp.client import ConnectionPool
 from ._tcp.connection import RECEIVE_BYTES, TcpConnection, TlsConnection, closed_after_fork, listen
 from ._tcp.server import InboundConnection
 from .base import AppendPipeline, RpcHandler
@@ -222,20 +223,11 @@ class _RelayedGrpc(GrpcTransport):
             try:
                 while received:
                     server.sendall(received)
-                    received = _receive_raw(connection)
+                    received = TcpConnection.receive(connection, inf)
             finally:
                 with suppress(OSError):
                     server.shutdown(socket.SHUT_RDWR)
                 responses.result()  # The descriptor must not be reused while that thread reads from it.
-
-
-def _receive_raw(connection: TcpConnection) -> bytes:
-    while True:
-        try:
-            return TcpConnection.receive(connection, FOREVER)
-        except TimeoutError as error:
-            if error.errno is not None:  # The kernel has given up on the peer.
-                raise
 
 
 class _NegotiatingPool(ConnectionPool):

@@ -34,7 +34,7 @@ from ..messages import (
 from ..runtime.process import check_sockets_not_patched
 from ..runtime.threads import Signal, Task
 from ._snapshot_stream import SnapshotSender
-from ._tcp.client import FOREVER, ConnectionPool, NotConnectedError, PeerClosedError, TcpPipeline, TcpUpload
+from ._tcp.client import ConnectionPool, NotConnectedError, PeerClosedError, TcpPipeline, TcpUpload
 from ._tcp.codec import RpcType, encode_request, rpc_type
 from ._tcp.connection import TcpConnection, TlsConnection, closed_after_fork, listen
 from ._tcp.requests import encode_install_snapshot
@@ -47,6 +47,7 @@ _log = logging.getLogger(__name__)
 
 _MAX_INBOUND = 512
 _MAX_WORKERS = 2048
+_MAX_TIMEOUT = 1e6  # seconds
 _ACCEPT_RETRY_SECONDS = 0.05
 
 
@@ -85,9 +86,9 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         self.listens_there = advertised == bind
         if type(max_pool) is not int or max_pool < 0:
             raise ConfigError(f"max_pool must be a non-negative integer, got {max_pool!r}")
-        if type(timeout) not in (int, float) or not 0 < timeout < FOREVER:
+        if type(timeout) not in (int, float) or not 0 < timeout < _MAX_TIMEOUT:
             raise ConfigError(
-                f"timeout must be a number of seconds greater than 0 and less than {FOREVER:.0f}, got "
+                f"timeout must be a number of seconds greater than 0 and less than {_MAX_TIMEOUT:.0f}, got "
                 f"{timeout!r}"
             )
         super().__init__(f"pyraft-tcp-{bind}", _MAX_WORKERS)

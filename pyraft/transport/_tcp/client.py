@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from queue import SimpleQueue
 from typing import Any, Protocol
 
@@ -26,7 +27,6 @@ from .values import pack
 _log = logging.getLogger(__name__)
 
 
-FOREVER = 1e6  # Seconds (about 11 days); stands in for no timeout.
 _UNSUPPORTED_AFTER_CLOSES = 2
 _UNSUPPORTED_SECONDS = 10.0
 """How long to stop sending pyraft's extension RPCs to a peer that repeatedly closed the connection on them."""
@@ -82,8 +82,6 @@ class _PooledConnection:
         try:
             self.connection.send(data, deadline)
             has_response = self.reader.start_message()
-        except BlockingIOError as error:
-            raise TimeoutError("the peer is not accepting data") from error
         except (ConnectionResetError, BrokenPipeError, ConnectionAbortedError) as error:
             raise PeerClosedError(f"the connection was lost ({error})") from error
         if not has_response:
@@ -311,6 +309,7 @@ class TcpPipeline(AppendPipeline):
         self._on_error = on_error
         self._lock = self._runtime.lock()
         self._ended = False
+        self._stop_watching = self._runtime.signal()
         self._closed = False
         self._queued: list[bytes] | None = []  # Requests queued until the connection is established.
         self._sent_at: deque[float] = deque()
@@ -359,6 +358,7 @@ class TcpPipeline(AppendPipeline):
             _log.exception("%s: the response callback failed", self._label)
             reason = f"the response callback failed: {error!r}"
         self._ended = True
+        self._stop_watching.set()
         if self._probe is not None:
             self._probe.set()
         self._pool.drop(self._connection)
@@ -372,6 +372,22 @@ class TcpPipeline(AppendPipeline):
             self._pool.close_unproven()
             self._connection.abort()
 
+    def _watch(self) -> None:
+        """Fail the pipeline once a response is overdue, so that its reader can wait without a timeout."""
+        timeout, was_overdue = self._transport._timeout, False
+        while not self._stop_watching.wait(timeout / 8):
+            now = since = self._runtime.now()
+            with suppress(IndexError):  # No request awaits a response.
+                # While heartbeats succeed, the link may be narrow, and the leader's adaptive timeout applies.
+                since = max(self._sent_at[0], self._last_response_at, self._pool.heartbeat_at)
+            is_overdue = now - since > timeout
+            # Check twice, because after a pause of this process the response may be waiting in the socket.
+            if is_overdue and was_overdue:
+                self._failure = f"the peer is unreachable (no response within {timeout:g} s)"
+                self._connection.abort()
+                return
+            was_overdue = is_overdue
+
     def _open(self) -> None:
         with self._lock:
             for data in self._queued or ():
@@ -380,6 +396,10 @@ class TcpPipeline(AppendPipeline):
 
     def _read(self) -> str:
         """Pass each response to ``on_reply``, and return the reason why the stream ended."""
+        try:
+            self._transport._submit(self._watch)
+        except TransportError as error:
+            return str(error)
         reader = MessageReader(self._fill)
         while reader.start_message():
             response = read_result(reader, APPEND_ENTRIES)
@@ -400,17 +420,7 @@ class TcpPipeline(AppendPipeline):
         return "the peer closed the stream"
 
     def _fill(self, in_message: bool) -> bytes:
-        timeout = self._transport._timeout
-        while True:
-            try:
-                return self._connection.receive(timeout / 4)
-            except TimeoutError:
-                since = (
-                    max(self._sent_at[0], self._last_response_at) if self._sent_at else self._runtime.now()
-                )
-                # While heartbeats succeed, the link may be narrow, and the leader's adaptive timeout applies.
-                if in_message or self._runtime.now() - max(since, self._pool.heartbeat_at) > timeout:
-                    raise TimeoutError(f"no response within {timeout:g} s") from None
+        return self._connection.receive(self._transport._timeout / 4 if in_message else inf)
 
 
 class TcpUpload:
@@ -480,7 +490,7 @@ class TcpUpload:
                 self._sender.grant_credit()
 
     def _read(self) -> None:
-        reader = MessageReader(lambda _: self._connection.receive(FOREVER))
+        reader = MessageReader(lambda _: self._connection.receive(inf))
         try:
             if not reader.start_message():
                 self._fail("the peer closed the stream")

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import os
+import select
 import socket
 import ssl
 import struct
@@ -33,7 +34,7 @@ from ...runtime.threads import Runtime
 from ..base import PossibleProtocolMismatchError
 
 RECEIVE_BYTES = 64 * 1024
-_MAX_TIMEOUT = 10_000_000.0
+_MAX_TIMEOUT = 2_000_000.0  # seconds; poll() takes milliseconds as a 32-bit integer
 _TCP_INFO = struct.Struct("=3xB20xI28xI")
 """Three fields of Linux's ``struct tcp_info``.
 
@@ -100,7 +101,7 @@ class TcpConnection:
         self._writing = False
         self._aborted = False
         self._closed = False
-        self._receive_timeout = 0.0
+        self._expects_more = False  # whether the last timed receive filled its buffer
         self._sock = sock
         if sock is not None:
             self._prepare(sock)
@@ -152,10 +153,10 @@ class TcpConnection:
 
     def _prepare(self, sock: socket.socket) -> None:
         closed_after_fork.add(sock)
-        # Use the operating system's timeouts, because Python's add a poll() to every socket call.
+        # Python's timeouts would add a poll() to every socket call.
         sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        set_timeout(sock, socket.SO_SNDTIMEO, self._timeout)
+        set_timeout(sock, socket.SO_SNDTIMEO, self._timeout)  # in case send() ignores MSG_DONTWAIT
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEPALIVE:
             if hasattr(socket, name):
@@ -205,6 +206,8 @@ class TcpConnection:
     def receive(self, timeout: float, max_bytes: int = RECEIVE_BYTES) -> bytes:
         """Return the next available bytes, or ``b""`` once the peer has closed the connection.
 
+        An infinite ``timeout`` saves a system call and a handoff of the GIL.
+
         Raises:
             TimeoutError: No data arrived for ``timeout`` seconds.
             OSError: The connection failed.
@@ -212,13 +215,18 @@ class TcpConnection:
         sock = self._sock
         if sock is None:
             return b""
-        if timeout != self._receive_timeout:
-            set_timeout(sock, socket.SO_RCVTIMEO, timeout)
-            self._receive_timeout = timeout
-        try:
+        if timeout == inf:
             return sock.recv(max_bytes)
-        except BlockingIOError as error:
-            raise TimeoutError(f"no data received for {timeout:g} s") from error
+        deadline = self._runtime.now() + timeout
+        while self._expects_more or _wait_until_ready(sock, select.POLLIN, deadline - self._runtime.now()):
+            try:
+                data = sock.recv(max_bytes, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                self._expects_more = False
+            else:
+                self._expects_more = len(data) == max_bytes
+                return data
+        raise TimeoutError(f"no data received for {timeout:g} s")
 
     def put(self, data: bytes) -> None:
         """Send ``data`` after all previously queued data. Can be called from any thread and never blocks.
@@ -282,31 +290,26 @@ class TcpConnection:
                 raise ConnectionAbortedError("closed")
             self._writing = True
         try:
-            if deadline == inf:
-                self._send_all(data)
-            else:
-                self._send_by(deadline, data)
+            self._send_all(data, deadline)
         finally:
             self._write_ended()
 
-    def _send_all(self, data: bytes | memoryview) -> None:
+    def _send_all(self, data: bytes | memoryview, deadline: float = inf) -> None:
         assert self._sock is not None
-        unsent = memoryview(data)
+        unsent, stalled_at = memoryview(data), inf
         while unsent:
-            unsent = unsent[self._sock.send(unsent) :]
-
-    def _send_by(self, deadline: float, data: bytes) -> None:
-        assert self._sock is not None
-        unsent = memoryview(data)
-        # Fast path: small messages are accepted at once, with no timeout to set.
-        with suppress(BlockingIOError):
-            unsent = unsent[self._sock.send(unsent, socket.MSG_DONTWAIT) :]
-        while unsent:
-            seconds = deadline - self._runtime.now()
-            if seconds <= 0:
-                raise TimeoutError("timed out sending the request")
-            set_timeout(self._sock, socket.SO_SNDTIMEO, min(seconds, self._timeout))
-            unsent = unsent[self._sock.send(unsent) :]
+            try:
+                unsent, stalled_at = unsent[self._sock.send(unsent, socket.MSG_DONTWAIT) :], inf
+            except BlockingIOError:
+                pass
+            if unsent:
+                now = self._runtime.now()
+                stalled_at = min(stalled_at, now)
+                remaining = min(deadline, stalled_at + self._timeout) - now
+                if remaining <= 0:
+                    raise TimeoutError("timed out waiting for the peer to accept data")
+                # Try again even after a timeout: a narrow link may free too little space for poll() to report.
+                _wait_until_ready(self._sock, select.POLLOUT, remaining)
 
     def _write_ended(self) -> None:
         with self._lock:
@@ -371,8 +374,21 @@ def _reject_self_connection(sock: socket.socket) -> None:
         raise ConnectionRefusedError("Connection refused (the socket connected to itself)")
 
 
+def _wait_until_ready(sock: socket.socket, event: int, seconds: float) -> bool:
+    """Wait up to ``seconds`` for ``event`` or a failure of ``sock``, and return whether either occurred.
+
+    Unlike SO_RCVTIMEO and SO_SNDTIMEO, this timeout does not start again after each signal.
+    """
+    descriptor = sock.fileno()
+    if descriptor < 0:
+        return True  # The next call on the closed socket raises OSError.
+    poller = select.poll()
+    poller.register(descriptor, event)
+    return bool(poller.poll(min(max(seconds, 0.0), _MAX_TIMEOUT) * 1000))
+
+
 def set_timeout(sock: socket.socket, option: int, seconds: float) -> None:
-    """Set the kernel timeout ``option``, SO_RCVTIMEO or SO_SNDTIMEO, of ``sock`` to ``seconds``."""
+    """Set the kernel timeout ``option`` of ``sock`` to ``seconds``."""
     microseconds = max(int(min(seconds, _MAX_TIMEOUT) * 1_000_000), 1)  # 0 would disable the timeout.
     value = divmod(microseconds, 1_000_000)
     try:

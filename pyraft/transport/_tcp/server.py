@@ -6,6 +6,7 @@ import logging
 import socket
 from collections import deque
 from contextlib import suppress
+from math import inf
 from typing import Protocol
 
 from ...errors import RaftError, TransportError
@@ -151,12 +152,12 @@ class InboundConnection:
                 self._not_full.set()
 
     def _fill(self, in_message: bool) -> bytes:
-        while True:
-            try:
-                return self.connection.receive(self._transport._timeout)
-            except TimeoutError as error:
-                if in_message:
-                    raise MalformedError(f"incomplete message: {error}") from error
+        if not in_message:
+            return self.connection.receive(inf)
+        try:
+            return self.connection.receive(self._transport._timeout)
+        except TimeoutError as error:
+            raise MalformedError(f"incomplete message: {error}") from error
 
     def _enqueue(self, call: RpcType, size_bytes: int) -> _InboundRequest:
         pending = _InboundRequest(self, call, size_bytes)

@@ -66,7 +66,7 @@ def test_connection_fails_if_no_thread_can_send_the_remainder(pair, monkeypatch)
 def test_connection_fails_if_no_thread_can_send_data_queued_during_a_send(pair, monkeypatch):
     connection, plain = pair
     monkeypatch.setattr(connection, "_submit", fail_to_start)
-    monkeypatch.setattr(connection, "_send_all", lambda data: connection.put(b"meanwhile"))
+    monkeypatch.setattr(connection, "_send_all", lambda data, deadline: connection.put(b"meanwhile"))
     connection.send(b"first")
     assert plain.recv(100) == b""
 

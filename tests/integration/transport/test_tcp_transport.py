@@ -3,6 +3,7 @@
 import io
 import os
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -12,7 +13,7 @@ import time
 import tracemalloc
 from contextlib import closing, suppress
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, Queue
 
 import pytest
 
@@ -225,7 +226,7 @@ class Exhausted:
 def test_listener_backs_off_and_retries_when_accept_fails(make, caplog):
     server = make()
     server._listeners = [Exhausted(*server._listeners, failures=3)]
-    pauses = SimpleQueue()
+    pauses = Queue()
     wait, server._stopped.wait = server._stopped.wait, lambda seconds: pauses.put(seconds) or wait(0.001)
 
     server.serve(Answering())
@@ -271,29 +272,13 @@ def test_incomplete_message_closes_the_connection_after_a_timeout(make, caplog):
         assert read_until_closed(remote) == b""
 
 
-@pytest.fixture
-def receive_timeouts(monkeypatch):
-    """Make three out of every four ``receive`` calls time out."""
-    real = module.TcpConnection.receive
-    seen = []
-
-    def receive(self, timeout, *rest):
-        seen.append(self)
-        if len(seen) % 4:
-            raise TimeoutError("timed out")
-        return real(self, timeout, *rest)
-
-    monkeypatch.setattr(module.TcpConnection, "receive", receive)
-    return seen
-
-
-def test_idle_connection_stays_open(make, receive_timeouts):
-    server = make(Answering())
+def test_idle_connection_stays_open(make):
+    server = make(Answering(), timeout=0.01)
     with connect(server) as quiet:
         for _ in range(2):
             quiet.sendall(wire.encode_request(VOTE))
             assert quiet.recv(1000) == wire.encode_result(wire.rpc_type(VOTE), GRANTED)
-    assert len(receive_timeouts) >= 8
+            assert not select.select([quiet], [], [], 0.05)[0]
 
 
 def test_invalid_field_gets_an_error_and_the_connection_stays_open(make):
@@ -513,7 +498,7 @@ def silent():
 
 
 def test_pipeline_to_an_unresponsive_peer_times_out(make, silent):
-    events = SimpleQueue()
+    events = Queue()
     pipeline = make(timeout=EXPIRING_TIMEOUT).pipeline(silent, events.put, events.put)
     pipeline.send(append(1))
     assert re.search(
@@ -525,7 +510,7 @@ def test_pipeline_to_an_unresponsive_peer_times_out(make, silent):
 
 @pytest.mark.slow
 def test_pipeline_on_a_narrow_link_outlasts_the_timeout_while_heartbeats_succeed(make):
-    client, events = make(timeout=STABLE_TIMEOUT), SimpleQueue()
+    client, events = make(timeout=STABLE_TIMEOUT), Queue()
     with closing(LossyProxy(make(Answering()).local_address)) as proxy:
         peer, proxy.rate = Server("b", proxy.address), 50_000
         client.pipeline(peer, events.put, events.put).send(append(1, 150_000))
@@ -534,7 +519,7 @@ def test_pipeline_on_a_narrow_link_outlasts_the_timeout_while_heartbeats_succeed
 
 
 def test_pipeline_and_call_fail_when_the_peer_stops_reading(make, silent):
-    events = SimpleQueue()
+    events = Queue()
     client = make(timeout=EXPIRING_TIMEOUT)
     pipeline = client.pipeline(silent, events.put, events.put)
     with suppress(TransportError):
@@ -546,7 +531,7 @@ def test_pipeline_and_call_fail_when_the_peer_stops_reading(make, silent):
 
 
 def test_call_meets_its_deadline_when_the_peer_stops_reading(make, silent):
-    client, outcomes = make(timeout=60), SimpleQueue()
+    client, outcomes = make(timeout=60), Queue()
 
     def ask():
         try:
@@ -559,14 +544,17 @@ def test_call_meets_its_deadline_when_the_peer_stops_reading(make, silent):
     assert "no response within 0.2 s" in str(outcomes.get(timeout=15))
 
 
-def test_idle_pipeline_stays_open(make, receive_timeouts):
-    events = SimpleQueue()
-    pipeline = make(timeout=60).pipeline(peer_of(make(Answering())), events.put, events.put)
-    for number in (1, 2):
-        pipeline.send(append(number))
-        assert events.get(timeout=10).last_log == number
+@pytest.mark.slow
+def test_idle_pipeline_stays_open(make):
+    events = Queue()
+    pipeline = make(timeout=STABLE_TIMEOUT).pipeline(peer_of(make(Answering())), events.put, events.put)
+    pipeline.send(append(1))
+    assert events.get(timeout=10).last_log == 1
+    with pytest.raises(Empty):
+        events.get(timeout=1.5 * STABLE_TIMEOUT)
+    pipeline.send(append(2))
+    assert events.get(timeout=10).last_log == 2
     pipeline.close()
-    assert len(receive_timeouts) >= 8
 
 
 CHILD = """
@@ -596,7 +584,7 @@ def test_killed_peer_is_detected_immediately(make):
     server = child("sys.stdin.read()")
     try:
         peer = Server("b", server.stdout.readline().strip())
-        client, events = make(), SimpleQueue()
+        client, events = make(), Queue()
         assert client.call(peer, VOTE, 30) == GRANTED
         pipeline = client.pipeline(peer, events.put, events.put)
         pipeline.send(append(1))
@@ -681,7 +669,7 @@ def test_snapshot_receiver_may_stall_longer_than_the_call_timeout(make):
 
 
 def test_newer_snapshot_from_the_same_sender_replaces_the_older(make):
-    outcomes = SimpleQueue()
+    outcomes = Queue()
 
     class RecordingHandler(Answering):
         def receive_snapshot(self, request, source):
@@ -732,7 +720,7 @@ def test_certificate_must_match_the_peers_host(make, authority):
 
 def test_tls_traffic_is_encrypted(make, authority):
     ours = authority("ours")
-    relayed = SimpleQueue()
+    relayed = Queue()
     server, client = make(Answering(), tls=ours), make(tls=ours)
     secret = b"the secret of the house"
 
