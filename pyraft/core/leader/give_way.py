@@ -35,6 +35,10 @@ from .inflight import InflightBatch
 
 _RECENT_WRITES = 8
 """Enough to show how much a disk varies. Under load, a disk that has recovered replaces them in two timeouts."""
+_EXPIRY_TIMEOUTS = 30
+"""The election timeouts after which a write says nothing about a disk. An idle cluster replaces no measurement."""
+_VARIATION_TIMEOUTS = 2
+"""The most that earlier writes add to a voter's latest one. A hung leader stays for twice as long because of them."""
 _APPLY_SECONDS = 9.0
 """How far a state machine may trail. A snapshot or a read may occupy a healthy one for seconds."""
 _UNFIT_SECONDS = 1.25
@@ -110,23 +114,30 @@ class StuckMainThread:
         self.turn = leadership.turn
         self._turn_seen_at = 0.0
         self._turn_seconds = 0.0
+        self._long_turn_ended_at = 0.0
+        self._expired_until = 0.0
         self._writes: defaultdict[str, _WriteTimes] = defaultdict(_WriteTimes)
 
     def sample(self, clock: float, voters: _Voters) -> None:
         if (turn := self._leadership.turn) != self.turn:
             self.turn = turn
             self._turn_seen_at = clock
+            if self._turn_seconds:
+                self._long_turn_ended_at = clock
         self._turn_seconds = clock - self._turn_seen_at
-        # A voter that is out of this leader's reach, or is receiving a snapshot, may well have a fast disk.
+        self._expired_until = clock - _EXPIRY_TIMEOUTS * self._node.config.election_timeout
+        # The wait for a voter that is out of reach, or is receiving a snapshot, says nothing about its disk.
         measurable = {id: voter for id, voter in voters.items() if voter.state != "snapshot"}
         for id in self._writes.keys() - measurable.keys():
             del self._writes[id]
         for id, voter in measurable.items():
             self._writes[id].sample(clock, voter, self._node.state.log.last.index)
+            self._writes[id].expire(self._expired_until)
 
     def is_stuck(self) -> bool:
         """Return whether the current event is taking too long."""
-        expected = {id: writes.expected() for id, writes in self._writes.items()}
+        variation = _VARIATION_TIMEOUTS * self._node.config.election_timeout
+        expected = {id: writes.expected(variation) for id, writes in self._writes.items()}
         return self._is_too_slow(self._turn_seconds, expected)
 
     def successors(self, voters: _Voters) -> list[PeerReplication]:
@@ -134,17 +145,29 @@ class StuckMainThread:
         node = self._node
         margin = node.config.election_timeout / 2
         longest = {id: writes.longest() for id, writes in self._writes.items()}
-        if not self._is_too_slow(node.metrics.log_write_latest_seconds - margin, longest):
+        if not self._is_too_slow(self._previous_write_seconds() - margin, longest):
             return []
         return [voter for id, voter in voters.items() if id in fit_members(node)]
+
+    def _previous_write_seconds(self) -> float:
+        is_recent = self._long_turn_ended_at > self._expired_until
+        return self._node.metrics.log_write_latest_seconds if is_recent else 0.0
 
     def _is_too_slow(self, seconds: float, write_seconds: dict[str, float]) -> bool:
         """Return whether ``seconds`` exceeds the adaptive timeout of all other voters, or of a quorum."""
         config = self._node.config
         configuration = self._node.state.configuration
         others = [voter.id for voter in configuration.voters if voter.id != self._node.id]
-        faster = [id for id in others if seconds >= adaptive_timeout(config, write_seconds.get(id, 0.0))]
+        # A voter without a measurement may be down, and a successor would then need the slowest disk, even this one.
+        # It may also be out of this leader's reach only, so it must not excuse a disk that hangs.
+        slowest = max(config.election_timeout, self._previous_write_seconds(), *write_seconds.values())
+        faster = [id for id in others if seconds >= adaptive_timeout(config, write_seconds.get(id, slowest))]
         return bool(faster) and (faster == others or is_elected(configuration, faster))
+
+
+class _Write(NamedTuple):
+    ended_at: float
+    seconds: float
 
 
 class _WriteTimes:
@@ -152,30 +175,41 @@ class _WriteTimes:
 
     def __init__(self) -> None:
         self._stored_index = 0
+        self._last_index = 0
         self._started_at: float | None = None
         self._current = 0.0
-        self._recent = deque([0.0] * _RECENT_WRITES, _RECENT_WRITES)
+        self._recent: deque[_Write] = deque(maxlen=_RECENT_WRITES)
 
     def sample(self, clock: float, voter: PeerReplication, last_index: int) -> None:
         is_storing = voter.is_storing(last_index)
         stored_index = voter.acked_index if is_storing else last_index
         if stored_index != self._stored_index:
             self._stored_index = stored_index
-            self._recent.append(self._current)
+            self._recent.append(_Write(clock, self._current))
+            if self._current and stored_index > self._last_index:
+                self._recent.append(
+                    _Write(clock, 0.0)
+                )  # A further write began and ended between two samples.
             self._started_at = None
             self._current = 0.0
         if is_storing:
             if self._started_at is None:
                 self._started_at = clock
             self._current = clock - self._started_at
+        self._last_index = last_index
 
-    def expected(self) -> float:
+    def expire(self, until: float) -> None:
+        while self._recent and self._recent[0].ended_at <= until:
+            self._recent.popleft()
+
+    def expected(self, max_variation: float) -> float:
         """Return how long a write may take now. A single stall is forgotten as soon as a quick write follows."""
-        second_longest = sorted(self._recent)[-2]
-        return max(self._current, self._recent[-1], second_longest)
+        recent = [0.0, 0.0, *(write.seconds for write in self._recent)]
+        latest, second_longest = max(self._current, recent[-1]), sorted(recent)[-2]
+        return max(latest, min(second_longest, latest + max_variation))
 
     def longest(self) -> float:
-        return max(self._current, *self._recent)
+        return max([self._current, *(write.seconds for write in self._recent)])
 
 
 class LostPackets:

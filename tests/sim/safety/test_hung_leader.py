@@ -98,6 +98,20 @@ def test_shared_stall_keeps_the_leader_but_does_not_excuse_a_later_hang():
         assert_replaced(script, n1, 5)
 
 
+@pytest.mark.parametrize(
+    ("part", "idle", "seconds"), [("disk", 0, 8), ("disk", 1, 8), ("main thread", 31, 4)]
+)
+def test_repeated_shared_stalls_excuse_a_later_hang_only_briefly(part, idle, seconds):
+    with timed() as (script, n1, *others):
+        for _ in range(3):
+            for server in n1, *others:
+                script.slow_disk(server, 6.0, lasting=1.0)
+            script.write(n1, b"a").result(7)
+        script.run(idle)
+        hang(script, n1, part)
+        assert_replaced(script, n1, seconds)
+
+
 def test_hung_disk_among_slow_ones_is_replaced():
     with timed() as (script, n1, *others):
         for server in others:

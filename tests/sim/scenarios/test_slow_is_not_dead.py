@@ -253,6 +253,38 @@ def test_a_leader_whose_main_thread_is_stuck_anywhere_gives_way(start, monkeypat
     cluster.run_until(lambda: any(each.raft.state is RaftState.LEADER for each in followers), timeout=5)
 
 
+@pytest.mark.parametrize(
+    ("servers", "down", "slow", "writes"), [(5, 1, 2, [6, 6]), (5, 2, 1, [3, 3, 6]), (3, 1, 1, [3, 3, 6])]
+)
+def test_a_slow_leader_stays_if_a_faster_quorum_needs_a_dead_voter(start, servers, down, slow, writes):
+    cluster = settled(start, servers)
+    members = roles(cluster)
+    leader, term = members[0], members[0].raft.term
+    for server in members[-down:]:
+        cluster.crash(server)
+    cluster.run(2)
+
+    for seconds in writes:
+        for server in members[:slow]:
+            cluster.slow_disk(server, seconds)
+        submit(cluster, leader).result(seconds + 1)
+    cluster.run(1)
+
+    assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
+
+
+def test_slow_writes_that_are_far_apart_keep_the_leader(start):
+    cluster = settled(start)
+    leader = cluster.leader()
+    cluster.slow_disk(leader, 1.8)
+
+    for pause in 31, 5:
+        submit(cluster, leader).result(5)
+        cluster.run(pause)
+
+    assert cluster.leader() is leader
+
+
 def test_a_stall_of_all_disks_keeps_the_leader(start):
     cluster = settled(start)
     leader = cluster.leader()
