@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum, Flag, IntEnum
 from inspect import Parameter, isfunction
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from ...runtime.introspection import signature
@@ -22,8 +23,10 @@ ATTRIBUTE = (
     "attribute:"  # The digest of the value that ``__init__`` sets, even if only one member's has done so.
 )
 ATTRIBUTE_TYPE = "type:"  # A type that ``__init__`` has given an attribute.
-_QUERY_TYPE = "query:"  # A type that only queries have named.
+_QUERY_TYPE = "query:"  # A type that only queries or ``migrate`` have named.
 _OMITS_QUERY_TYPES = "omits:query types"  # Such a type is active only if a call has used it.
+# The same holds for the types of ``migrate``, and for those that were active in the preceding class version.
+_OMITS_OLD_TYPES = "omits:old types"
 _HAD_NO_MIGRATE = (
     "omits:migrate"  # The members have run this class version without an unversioned ``migrate``.
 )
@@ -68,7 +71,7 @@ def find_method(cls: type, name: str, kind: str) -> MethodSpec | None:
 
 
 def class_terms(schema: Schema) -> set[Term]:
-    """Return the terms of everything that a class declares, except the types that only its queries name."""
+    """Return the terms of everything that a class declares, except its ``query_types``."""
     terms: set[Term] = set()
     for name in dir(schema.cls):
         if spec := find_method(schema.cls, name, "command"):
@@ -94,9 +97,30 @@ def class_facts(schema: Schema, is_first: bool) -> dict[str, bytes]:
     keys = [_QUERY_TYPE + name for name in schema.query_types]
     if is_first:
         keys.append(_OMITS_QUERY_TYPES)
+        # A compatible call that was admitted before the migration may follow it in the log, with any active type.
+        if schema.compatible_with == schema.version or not schema.query_types:
+            keys.append(_OMITS_OLD_TYPES)
     if _unversioned_migrate(schema) is None:
         keys.append(_HAD_NO_MIGRATE)
     return schema.sources | dict.fromkeys(keys, b"")
+
+
+def inherited_terms(before: Manifest, prepared: Manifest | None, facts: Container[str]) -> set[Term]:
+    """Return the terms that a new class version takes over from ``before``, provided that the members have them.
+
+    Args:
+        prepared: The manifest from an earlier preparation of that version, whose calls may still be waiting.
+        facts: The keys of the ``class_facts`` that all members report for that version.
+    """
+    terms = {*before.active, *before.retired}
+    if _OMITS_OLD_TYPES not in facts:
+        return terms
+
+    def is_omitted(term: Term) -> bool:
+        return term[0] in _TYPE_TERMS and _QUERY_TYPE + term[1] in facts
+
+    used = prepared.active if prepared and _OMITS_OLD_TYPES in prepared.sources else ()
+    return {*filterfalse(is_omitted, terms), *filter(is_omitted, used)}
 
 
 def _command_terms(name: str, spec: MethodSpec, types: TypeTable) -> Iterator[Term]:
@@ -208,7 +232,7 @@ def _lacking(schema: Schema, manifest: Manifest, term: Term) -> Difference | Non
     if _may_be_query_type(schema, manifest, term):
         if not is_active:
             return None
-        action += ". If only queries use it, continue the deployment, which ends this report"
+        action += ". If only queries or migrate() used it, continue the deployment, which ends this report"
         is_guess = term[1] in schema.query_types or _QUERY_TYPE + term[1] in manifest.sources
         if is_guess and _annotates_all_parameters(schema):
             severity = Severity.ADVICE
@@ -222,10 +246,12 @@ def _lacking(schema: Schema, manifest: Manifest, term: Term) -> Difference | Non
 
 
 def _may_be_query_type(schema: Schema, manifest: Manifest, term: Term) -> bool:
-    """Return whether ``term`` may be in the manifest only because a query has named its type."""
+    """Return whether ``term`` may be in the manifest only because a query or ``migrate`` has named its type."""
     if term[0] not in _TYPE_TERMS or term[1] in {*schema.types.names.values()} - schema.query_types:
         return False
     if _OMITS_QUERY_TYPES not in manifest.sources:  # pyraft 0.5 activated every type.
+        return True
+    if _OMITS_OLD_TYPES not in manifest.sources and schema.version > 1 and schema.previous is None:
         return True
     # Every codec is active from the start, because that determines how the terms of a call are derived.
     return term[0] == "codec" and _QUERY_TYPE + term[1] in manifest.sources

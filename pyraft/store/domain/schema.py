@@ -169,13 +169,14 @@ class Schema:
 
     @cached_property
     def query_types(self) -> set[str]:
-        """The stored names of the types that queries name, but neither a command nor the state does."""
-        writers = {*self.sources, "__init__", "migrate"}
+        """The stored names of the types that queries or ``migrate`` name, but neither a command nor the state does."""
+        writers = {*self.sources, "__init__"}
         members = [item for base in self.cls.__mro__ for item in vars(base).items()]
         functions = [(name, member) for name, member in members if inspect.isfunction(member)]
         written = [*self.commands, *(function for name, function in functions if name in writers)]
         bound = self._types_of(written, self._attribute_types(self.cls))
         named = self._types_of([*self.methods, *(function for _, function in functions)])
+        named.update(self._reachable_types([*named - bound], (), referenced_classes))
         return {name for kind, name in self.types.names.items() if kind in named - bound}
 
     def _types_of(self, functions: list[Any], others: Iterable[type] = ()) -> set[type]:

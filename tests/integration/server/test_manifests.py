@@ -28,8 +28,9 @@ from pyraft.raft import RaftInternals
 from pyraft.server.gateway.migrations import Migrations
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
-from pyraft.store.dispatch import class_versions, differences
+from pyraft.store.dispatch import call_in, class_versions, differences
 from pyraft.store.domain import fit
+from pyraft.store.domain.machine import manifest_of
 from pyraft.store.replicated import UpdateNeededError
 from tests.support.deployments import Deployment
 from tests.support.gateways import followers
@@ -483,6 +484,69 @@ def test_type_of_a_query_is_binding_once_a_command_has_received_it():
         sim.upgrade(sim.servers[0], with_report("Report", "count", "total")[0])
 
         assert "lacks the type Report" in problems(sim)[0]
+
+
+def with_migration(compatible_with=2):
+    """Return a class with ``Tag``, a version whose ``migrate`` alone names it, and that version without either."""
+
+    class Tagged(Old, types=[Tag]): ...
+
+    class Migrating(Old, version=2, previous=Tagged, compatible_with=compatible_with):
+        def migrate(self, old):
+            assert not isinstance(old.count, Tag)
+
+    class Migrated(Old, version=2, previous=None): ...
+
+    return Tagged, Migrating, Migrated
+
+
+def upgrade_from_snapshot(sim, server, code):
+    sim.cluster.run(0.5)
+    sim.wait(server.raft.snapshot())
+    sim.upgrade(server, code)
+
+
+@pytest.mark.parametrize("origin", ["current", "compatible", "0.6", "0.6 throughout"])
+def test_type_of_a_migration_may_be_removed_with_it(origin, monkeypatch):
+    first, migrating, migrated = with_migration(1 if origin == "compatible" else 2)
+    if "0.6" in origin:
+        monkeypatch.setattr(migrating.__pyraft_schema__, "query_types", set())
+        monkeypatch.setattr(fit, "_OMITS_OLD_TYPES", fit._OMITS_QUERY_TYPES)
+    with deployed(first, *[migrating] * 3) as sim:
+        sim.call(migrating.add, 1)
+        if origin == "0.6":
+            monkeypatch.undo()
+            sim.cluster.run(6)
+        for server in sim.servers:
+            upgrade_from_snapshot(sim, server, migrated)
+            assert origin == "0.6 throughout" or problems(sim) == [""] * 3
+            assert origin != "current" or differences(server.fsm) == []
+        monkeypatch.undo()
+        sim.upgrade(sim.servers[0], migrated)
+
+        assert differences(sim.servers[0].fsm) == []
+
+
+@pytest.mark.parametrize("send", ROUTES.values(), ids=ROUTES)
+def test_type_of_a_migration_is_binding_once_a_command_has_received_it(send):
+    first, migrating, migrated = with_migration()
+    with deployed(first, *[migrating] * 3) as sim:
+        send(sim, migrating.add, Tag("a"))
+        upgrade_from_snapshot(sim, sim.servers[0], migrated)
+
+        assert "lacks the field Tag.text" in problems(sim)[0]
+
+
+@pytest.mark.parametrize("compatible_with", [1, 2])
+def test_prepared_manifest_keeps_the_types_of_calls_that_may_be_waiting(compatible_with):
+    first, migrating, _ = with_migration(compatible_with)
+    with deployed(first, *[migrating] * 3) as sim:
+        manifests, owner = sim.gateway().versions.manifests, sim.cluster.leader().fsm.fsm
+        if compatible_with == 2:
+            sim.wait(manifests.update(2, [call_in(owner, encode_call(migrating.add, Tag("a")))]))
+        sim.wait(manifests.update(2))
+
+        assert ("record", "Tag", "text") in manifest_of(owner, 2).active
 
 
 def test_method_that_is_merely_named_migrate_is_no_problem():

@@ -23,7 +23,7 @@ from ....store import Sessions
 from ....store.calls import MIGRATE, Call
 from ....store.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
 from ....store.dispatch import call_in, class_versions
-from ....store.domain.fit import ATTRIBUTE
+from ....store.domain.fit import ATTRIBUTE, inherited_terms
 from ....store.domain.machine import is_machine, manifest_of
 from ....store.domain.manifest import (
     Manifest,
@@ -169,9 +169,14 @@ class Manifests:
         old = manifests.get(current) if version == current else None  # No call has used a prepared one.
 
         def ask_for_terms(described: RaftFuture[Survey]) -> RaftFuture[None]:
-            declared = {tuple(term) for about in _with_code(described.result()) for term in about["terms"]}
+            members = _with_code(described.result())
+            declared = {tuple(term) for about in members for term in about["terms"]}
             usable = before.active - set(self.describe(current, before.active)["lacks"])
-            wanted = _wanted_terms(before, usable, declared, calls) | (set() if old else declared)
+            if old is None:
+                kept = declared | inherited_terms(before, manifests.get(version), _agreed_sources(members))
+            else:
+                kept = {*old.active, *old.retired}
+            wanted = _wanted_terms(kept, usable, declared, calls)
             return self._then(self._ask(version, wanted), partial(append, wanted))
 
         def append(wanted: set[Term], surveyed: RaftFuture[Survey]) -> RaftFuture[None] | None:
@@ -200,15 +205,15 @@ def _with_code(survey: Survey) -> list[Description]:
     return [about for about in survey.descriptions.values() if about and "terms" in about]
 
 
+def _agreed_sources(members: list[Description]) -> dict[str, bytes]:
+    return dict(set.intersection(*(set(about["sources"].items()) for about in members))) if members else {}
+
+
 def _wanted_terms(
-    manifest: Manifest, usable: frozenset[Term], declared: set[Term], calls: list[Call]
+    kept: set[Term], usable: frozenset[Term], declared: set[Term], calls: list[Call]
 ) -> set[Term]:
-    """Return the terms of ``manifest``, those that ``calls`` add, and those that bind no older code."""
-    wanted = {
-        *manifest.active,
-        *manifest.retired,
-        *(term for term in declared if term[0] in ("argument", "parameter")),
-    }
+    """Return the ``kept`` terms, those that ``calls`` add, and those that bind no older code."""
+    wanted = kept | {term for term in declared if term[0] in ("argument", "parameter")}
     # Read the calls as ``refusal`` does, or it could miss a term that nobody was asked about.
     known = usable | {term for term in declared if term[0] in ("argument", "codec")}
     for call in calls:
@@ -244,6 +249,5 @@ def _revised(
     if members and (old is None or None not in survey.descriptions.values()):
         if all(about["attributes"] == members[0]["attributes"] for about in members):
             attributes = tuple(members[0]["attributes"])
-        agreed = set.intersection(*(set(about["sources"].items()) for about in members))
-        sources = {**sources, **dict(agreed)}
+        sources = {**sources, **_agreed_sources(members)}
     return Manifest(frozenset(terms), (active | retired) - terms, attributes, sources)
