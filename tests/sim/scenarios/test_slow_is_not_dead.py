@@ -267,7 +267,10 @@ def test_a_slow_leader_stays_if_a_faster_quorum_needs_a_dead_voter(start, server
     for seconds in writes:
         for server in members[:slow]:
             cluster.slow_disk(server, seconds)
-        submit(cluster, leader).result(seconds + 1)
+        future = submit(cluster, leader)
+        cluster.run(seconds - 0.1)
+        assert {server.raft.leader_id for server in members[:-down]} == {leader.id}
+        future.result(1)
     cluster.run(1)
 
     assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
