@@ -606,6 +606,7 @@ if __name__ == "__main__":
     generated = generate()
     (REFERENCE / "api").mkdir(parents=True, exist_ok=True)
     for page in (REFERENCE / "api").glob("*.md"):
-        page.unlink()
+        if NOTICE.encode() in page.read_bytes():
+            page.unlink()
     for page, text in generated.items():
         page.write_text(text, encoding="utf-8")

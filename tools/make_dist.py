@@ -16,7 +16,8 @@ DIST = PROJECT / "dist"
 
 def main() -> None:
     for earlier in DIST.glob("pyraft_consensus-*"):  # It could be mistaken for the result of this run.
-        earlier.unlink()
+        if earlier.name.endswith((".whl", ".tar.gz")):
+            earlier.unlink()
     with tempfile.TemporaryDirectory(prefix="pyraft-dist-") as folder:
         scratch = Path(folder)
         sdist, wheel = build(scratch)

@@ -7,6 +7,8 @@ installed at the lowest versions that setup.cfg allows, together with the test t
 pyraft itself is installed with its server and the test tools, so that other projects find its entry points.
 Otherwise pyraft and all development dependencies are installed.
 
+The directory must be new, empty, a usable environment, or an environment that this script created.
+
 Concurrent runs on the same directory are serialized with a file lock.
 An interrupted run leaves no stamp file, so the next run repeats the work. This script uses only the standard
 library.
@@ -25,23 +27,33 @@ from pathlib import Path
 PROJECT = Path(__file__).resolve().parent.parent
 INPUTS = [PROJECT / "setup.cfg", PROJECT / "pyproject.toml", *Path(__file__).parent.glob("make_env.*")]
 STAMPS = {"demo": ".runs", "everything": ".installed", "lowest": ".lowest", "integrations": ".integrations"}
+MARKER = ".created-by-pyraft"
+"""Marks a directory that was new or empty. A stamp does not prove that, because a user's environment gets one too."""
+VENV_CONTENTS = ("bin", "include", "lib", "lib64", "pyvenv.cfg")
 TEST_TOOLS = ("greenlet", "hypothesis", "pytest")
 """Name prefixes of the development dependencies that ``make test-lowest`` and ``make integrations`` need."""
 
 
 def main(venv: Path, stage: str = "everything") -> None:
+    python = venv / "bin" / "python"
     venv.mkdir(parents=True, exist_ok=True)
-    with (venv / ".lock").open("w") as lock:
+    if all(path.name == ".lock" for path in venv.iterdir()):
+        (venv / MARKER).touch()
+    if not (may_repair(venv) or is_usable(python)):
+        sys.exit(
+            f"cannot use {venv.absolute()}: it is neither empty nor a working virtual environment with pip. "
+            "Move it away, or set VENV (or LOWEST_VENV, INTEGRATIONS_VENV) to a new directory"
+        )
+    with (venv / ".lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         stamp = venv / STAMPS[stage]
         if stamp.exists() and all(stamp.stat().st_mtime >= path.stat().st_mtime for path in INPUTS):
             return  # another run finished the work while this one waited for the lock
 
-        python = venv / "bin" / "python"
         if not is_usable(python):
             version = ".".join(map(str, sys.version_info[:3]))
             log(f"creating {venv} with Python {version} ({sys.executable})")
-            empty(venv)
+            remove_broken_parts(venv)
             subprocess.run([sys.executable, "-m", "venv", str(venv)], check=True)
         tools = [name for name in declared("options.extras_require", "dev") if name.startswith(TEST_TOOLS)]
         if stage == "demo":
@@ -109,14 +121,24 @@ def is_usable(python: Path) -> bool:
         return False
 
 
-def empty(venv: Path) -> None:
-    for path in venv.iterdir():
-        if path.name == ".lock":
-            continue
+def may_repair(venv: Path) -> bool:
+    """Return whether ``venv`` has the marker, or is an environment of this checkout that may predate it."""
+    is_local = venv.resolve().parent == PROJECT and (venv / "pyvenv.cfg").exists()
+    return (venv / MARKER).exists() or (is_local and any((venv / name).exists() for name in STAMPS.values()))
+
+
+def remove_broken_parts(venv: Path) -> None:
+    """Prepare for ``python -m venv``. Without the marker, only the stamps and dangling interpreter links go."""
+    paths = [venv / name for name in STAMPS.values()]
+    if (venv / MARKER).exists():
+        paths += [venv / name for name in VENV_CONTENTS]
+    else:
+        paths += [link for link in venv.glob("bin/python*") if not link.exists()]
+    for path in paths:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
-            path.unlink()
+            path.unlink(missing_ok=True)
 
 
 if __name__ == "__main__":

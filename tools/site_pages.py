@@ -1,4 +1,4 @@
-"""MkDocs hooks that add pages from the project's root to the site.
+"""MkDocs hooks that add pages from the project's root to the site, and protect other files in its directory.
 
 Links are written for the repository, where these pages are one level above docs/. On the site they are inside it.
 """
@@ -9,11 +9,43 @@ import re
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.exceptions import Abort
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 PROJECT = Path(__file__).resolve().parent.parent
 ROOT_PAGES = ("ARCHITECTURE.md", "CHANGELOG.md")
+MANIFEST = ".built"
+"""Lists the files of the last build, which the next build and ``make clean`` may delete."""
+
+_unrecorded: list[Path] = []
+
+
+def on_pre_build(config: MkDocsConfig) -> None:
+    """Refuse a directory with files that no build wrote, because MkDocs is about to empty it."""
+    site = Path(config.site_dir)
+    built = (site / MANIFEST).read_text(encoding="utf-8").splitlines() if (site / MANIFEST).exists() else []
+    if others := sorted(site_files(site) - set(built)):
+        raise Abort(
+            f"cannot build in {site}: that would delete files that no recorded build wrote, such as "
+            f"{others[0]}. Move or delete them first"
+        )
+    _unrecorded.append(site)
+
+
+def on_post_build(**_: object) -> None:
+    """Record the files that the build wrote."""
+    if _unrecorded and (site := _unrecorded.pop()).exists():
+        (site / MANIFEST).write_text("".join(f"{name}\n" for name in sorted(site_files(site))), "utf-8")
+
+
+on_build_error = on_shutdown = on_post_build  # A failed or interrupted build leaves files too.
+
+
+def site_files(site: Path) -> set[str]:
+    """Return the files that MkDocs would delete. It keeps hidden entries at the top level."""
+    names = {path.relative_to(site).as_posix() for path in site.rglob("*") if not path.is_dir()}
+    return {name for name in names if not name.startswith(".")}
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
