@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 
@@ -89,19 +89,24 @@ def lock(options: Namespace) -> int:
 
 def _run(program: list[str], hold: Hold, ttl: float) -> int | None:
     """Run ``program`` and return its exit code, or None if it was stopped because the lock could expire."""
+    from .lock_exec import heeded_interrupts  # It needs Unix, but open_client is used on Windows too.
+
     # Both variables hold the fencing token. Existing scripts read the older name, PYRAFT_TOKEN_OF_LOCK.
     token = str(hold.token)
     environment = {**os.environ, "PYRAFT_FENCING_TOKEN": token, "PYRAFT_TOKEN_OF_LOCK": token}
     channel, remote = socket.socketpair()
     command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
-    command += [str(remote.fileno()), *program]
+    command += [str(remote.fileno()), str(os.getpgrp()), *program]
     # Send this first, because this process may be paused at any time once the supervisor exists.
     deadline = _extend_deadline(channel, hold, ttl)
-    with channel, _forward_signals(channel):
+    forward = dict.fromkeys(heeded_interrupts(), lambda number, frame: _send(channel, f"signal {number:d}"))
+    # If the caller ignores SIGCHLD, the kernel would discard the exit codes.
+    with channel, _handling(forward), _handling({signal.SIGCHLD: signal.SIG_DFL}):
         with remote:
+            remote.set_inheritable(True)
             # In its own process group, the supervisor survives a signal that kills this process's group.
             supervisor = subprocess.Popen(  # noqa: S603  (the user chose the program)
-                command, env=environment, process_group=0, pass_fds=[remote.fileno()]
+                command, env=environment, process_group=0, close_fds=False
             )
         try:
             return _supervise(supervisor, channel, hold, ttl, deadline)
@@ -113,12 +118,15 @@ def _run(program: list[str], hold: Hold, ttl: float) -> int | None:
 def _supervise(
     supervisor: subprocess.Popen[bytes], channel: socket.socket, hold: Hold, ttl: float, deadline: float
 ) -> int | None:
+    from .lock_exec import STOPS, Terminal
+
     hold.when_lost(partial(_disconnect, channel))
     group = 0
     with suppress(OSError, ValueError):  # The supervisor sends no pid if the program fails to start.
         group = int(channel.recv(64))
     is_stopped = False
-    with _foreground(group):
+    # A stopped process cannot renew the lock.
+    with _handling(dict.fromkeys(STOPS, signal.SIG_IGN)):
         while True:
             with suppress(subprocess.TimeoutExpired):
                 supervisor.wait(_POLL_INTERVAL)
@@ -131,9 +139,10 @@ def _supervise(
                 _send(channel, f"signal {signal.SIGTERM:d}")
                 print_safely("pyraft: failed to renew the lock; stopping the program", sys.stderr)
             deadline = _extend_deadline(channel, hold, ttl)
-    if code < 0:  # The supervisor itself was killed.
-        _signal_group(group, signal.SIGKILL)
-        code = 128 - code
+        if code < 0:  # The supervisor itself was killed.
+            _signal_group(group, signal.SIGKILL)
+            code = 128 - code
+        Terminal(os.getpgrp(), group).give_back()
     return None if is_stopped or is_overdue else code
 
 
@@ -156,37 +165,14 @@ def _disconnect(channel: socket.socket) -> None:
 
 
 @contextmanager
-def _forward_signals(channel: socket.socket) -> Iterator[None]:
-    """Forward signals to the program, including those that arrive while it starts."""
-    previous = {
-        number: signal.signal(number, lambda number, frame: _send(channel, f"signal {number:d}"))
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-    }
+def _handling(handlers: Mapping[int, Callable[[int, object], None] | signal.Handlers]) -> Iterator[None]:
+    """Install signal handlers for the duration of the block."""
+    previous = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     try:
         yield
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
-
-
-@contextmanager
-def _foreground(group: int) -> Iterator[None]:
-    """Put the program in the terminal's foreground, so that it gets input and Ctrl-C."""
-    if not (group and os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()):
-        yield
-        return
-    # While this process is in the background, SIGTTOU would suspend it when it uses the terminal.
-    previous_handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-    try:
-        with suppress(OSError):  # The program has exited, or the terminal is gone.
-            os.tcsetpgrp(0, group)
-        # The program may have been stopped for reading the terminal from the background.
-        _signal_group(group, signal.SIGCONT)
-        yield
-    finally:
-        with suppress(OSError):
-            os.tcsetpgrp(0, os.getpgrp())
-        signal.signal(signal.SIGTTOU, previous_handler)
 
 
 def _signal_group(group: int, number: int) -> None:

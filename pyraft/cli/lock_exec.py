@@ -18,23 +18,29 @@ from __future__ import annotations
 import os
 import select
 import signal
+import stat
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _POLL_INTERVAL = 0.02
 _INTERRUPTS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+STOPS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+_RESUME_SECONDS = 1.0
+"""Seconds for which SIGCONT is repeated. Pagers and password prompts catch a stop signal, and stop a little later."""
 _TERMINATE_SECONDS, _KILL_SECONDS = 2.0, 30.0
 """Seconds after the exit of an interrupted program until its remaining processes get SIGTERM and SIGKILL."""
 
 
-def main(channel: int, command: list[str]) -> int:
+def main(channel: int, callers_group: int, command: list[str]) -> int:
     """Run ``command``, and return its exit code as a shell would report it."""
     # A service manager signals all processes at once. Use a handler, because the program would inherit SIG_IGN.
-    for number in _INTERRUPTS:
+    for number in heeded_interrupts():
         signal.signal(number, lambda number, frame: None)
+    os.set_inheritable(channel, False)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Orphans become children of this process instead of init.
     with open(channel, "rb", buffering=0, closefd=False) as messages:  # A buffer would swallow later lines.
         deadline = float(messages.readline().split()[1])
@@ -43,19 +49,36 @@ def main(channel: int, command: list[str]) -> int:
         return 128 + signal.SIGKILL
     try:
         process = subprocess.Popen(  # noqa: S603  (the user chose the program; no shell is involved)
-            command, process_group=0, preexec_fn=lambda: _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+            command,
+            process_group=0,
+            close_fds=False,
+            preexec_fn=lambda: _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),
         )
     except OSError as error:
         # As in a shell, 127 means "not found" and 126 means "not executable".
         is_missing = isinstance(error, FileNotFoundError) or _is_missing_from_path(command[0])
         _report(f"failed to run {command[0]!r}: {'command not found' if is_missing else error.strerror}")
         return 127 if is_missing else 126
-    signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # This process writes to the terminal from the background.
-    supervisor = _Supervisor(channel, process.pid, deadline)
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # This process uses the terminal from the background.
+    supervisor = _Supervisor(channel, process.pid, callers_group, deadline)
     with suppress(OSError):
         os.write(channel, b"%d\n" % process.pid)
     code = process.returncode = supervisor.run()
     return 128 - code if code < 0 else code
+
+
+def heeded_interrupts() -> list[int]:
+    """Return the interrupting signals, except those that the caller ignores, as ``nohup`` does."""
+    return [number for number in _INTERRUPTS if signal.getsignal(number) != signal.SIG_IGN]
+
+
+def _is_in_pipeline() -> bool:
+    """Return whether the output goes to another process. Some shells build pipelines from sockets."""
+    for descriptor in 1, 2:
+        with suppress(OSError):
+            if stat.S_IFMT(os.fstat(descriptor).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK):
+                return True
+    return False
 
 
 def _is_missing_from_path(name: str) -> bool:
@@ -63,11 +86,79 @@ def _is_missing_from_path(name: str) -> bool:
     return os.sep not in name and not any(os.path.isfile(os.path.join(d, name)) for d in os.get_exec_path())
 
 
+class Terminal:
+    """The controlling terminal, if any, which the program's process group shares with that of ``pyraft lock``.
+
+    The program needs its own group so that it can be killed as a whole, but only one group can be in the
+    foreground. The kernel stops a group that uses the terminal from the background, and that group gets it next.
+    """
+
+    def __init__(self, callers_group: int, programs_group: int) -> None:
+        self._callers_group, self._programs_group = callers_group, programs_group
+        self._waiting: list[int] = []
+        self._resume_until = 0.0
+
+    def foreground(self) -> int | None:
+        """Return the foreground process group, or None if there is no terminal."""
+        with suppress(OSError), self._open() as terminal:
+            return os.tcgetpgrp(terminal)
+        return None
+
+    def is_available(self) -> bool:
+        """Return whether one of the two groups has the terminal. It must never be taken from another job."""
+        return self.foreground() in (self._callers_group, self._programs_group)
+
+    def request(self, group: int) -> None:
+        """Make ``poll`` resume ``group`` in the foreground, once the terminal is available."""
+        if group not in self._waiting:
+            self._waiting.append(group)
+
+    def poll(self) -> None:
+        """Serve the oldest request. After a hangup, the group is resumed so that its read can fail."""
+        if self._waiting and (self.is_available() or self.foreground() is None):
+            self._give(self._waiting.pop(0))
+            self._resume_until = time.monotonic() + _RESUME_SECONDS
+        elif time.monotonic() < self._resume_until and (group := self.foreground()) and self.is_available():
+            _kill(-group, signal.SIGCONT)
+
+    def give_back(self) -> None:
+        """Return the terminal to the caller, also from a group that the program created and that has ended."""
+        self._waiting.clear()
+        if group := self.foreground():
+            try:
+                os.killpg(group, 0)
+            except ProcessLookupError:
+                group = self._programs_group
+            except PermissionError:
+                pass
+            if group in (self._callers_group, self._programs_group):
+                self._give(self._callers_group)
+
+    def notify(self, message: str) -> None:
+        """Show a message without blocking. A write to stderr could wait for a pager until after the deadline."""
+        with suppress(OSError), self._open() as terminal:
+            _report(message, terminal)
+
+    def _give(self, group: int) -> None:
+        with suppress(OSError), self._open() as terminal:
+            os.tcsetpgrp(terminal, group)
+        _kill(-group, signal.SIGCONT)
+
+    @contextmanager
+    def _open(self) -> Iterator[int]:
+        terminal = os.open("/dev/tty", os.O_RDWR | os.O_NONBLOCK)
+        try:
+            yield terminal
+        finally:
+            os.close(terminal)
+
+
 class _Witness:
-    """An idle process in the program's process group that records the signals sent to the group.
+    """An idle process in a process group that records the signals sent to the group.
 
     Ctrl-C goes from the terminal directly to the group. If a script traps it and exits, nothing else tells the
-    supervisor that the script was interrupted.
+    supervisor that the script was interrupted. The witness also stops with its group, which the supervisor can
+    observe only in a child.
     """
 
     def __init__(self, group: int) -> None:
@@ -79,9 +170,12 @@ class _Witness:
             if not self.pid:
                 try:
                     os.close(self._write_end)
+                    for number in STOPS:
+                        signal.signal(number, signal.SIG_DFL)
+                    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
                     os.read(read_end, 1)
                 finally:
-                    os._exit(next((number for number in _INTERRUPTS if number in signal.sigpending()), 0))
+                    os._exit(next((each for each in heeded_interrupts() if each in signal.sigpending()), 0))
             os.setpgid(self.pid, group)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.close(read_end)
@@ -91,14 +185,17 @@ class _Witness:
         os.close(self._write_end)
         if not self.pid:
             return set()
-        _kill(self.pid, signal.SIGCONT)  # SIGSTOP cannot be blocked.
-        return {os.WEXITSTATUS(os.waitpid(self.pid, 0)[1])} - {0}
+        while True:
+            _kill(self.pid, signal.SIGCONT)
+            status = os.waitpid(self.pid, os.WUNTRACED)[1]
+            if not os.WIFSTOPPED(status):
+                return {os.WEXITSTATUS(status)} - {0}
 
 
 class _Supervisor:
     """The state of a running program and its descendants."""
 
-    def __init__(self, channel: int, pid: int, deadline: float) -> None:
+    def __init__(self, channel: int, pid: int, callers_group: int, deadline: float) -> None:
         self._channel = channel
         self._pid = pid
         self._unparsed = b""
@@ -107,6 +204,12 @@ class _Supervisor:
         self._signals: set[int] = set()  # The signals that have been sent to the process group.
         self._code: int | None = None
         self._witness = _Witness(pid)
+        self._terminal = Terminal(callers_group, pid)
+        self._callers_group = callers_group
+        self._callers_witness = _Witness(callers_group) if self._terminal.foreground() else None
+        # Some programs show progress only in the foreground. In a pipeline, a pager may need the terminal instead.
+        if os.isatty(0) and not _is_in_pipeline():
+            self._terminal.request(pid)
 
     def run(self) -> int:
         """Wait until the lock may be released, and return the exit code, or -N if signal N ended the program."""
@@ -114,6 +217,10 @@ class _Supervisor:
         while self._code is None:
             self._poll()
             self._reap()
+        if self._is_connected:  # If `pyraft lock` was killed, the shell may be taking the terminal right now.
+            self._terminal.give_back()
+        if self._callers_witness:  # It must end first, because it inherited the other witness's pipe.
+            self._callers_witness.finish()
         self._signals |= self._witness.finish()
         # A program that finishes undisturbed may have started a daemon on purpose.
         if self._code < 0 or self._signals:
@@ -136,6 +243,7 @@ class _Supervisor:
 
     def _poll(self) -> None:
         """Wait briefly for messages from ``pyraft lock``, and enforce the deadline."""
+        self._terminal.poll()
         if select.select([self._channel] if self._is_connected else [], [], [], _POLL_INTERVAL)[0]:
             data = b""
             with suppress(OSError):
@@ -162,18 +270,34 @@ class _Supervisor:
             if not os.WIFSTOPPED(status):
                 if pid == self._pid:
                     self._code = os.waitstatus_to_exitcode(status)
-                elif pid == self._witness.pid:
-                    self._witness.pid = 0  # It was killed, and its pid may be reused.
-            elif os.WSTOPSIG(status) == signal.SIGTSTP:
-                # The program is not the shell's child, so the shell would not notice Ctrl-Z or resume it.
-                _kill(-self._pid, signal.SIGCONT)
-                _report(
-                    "resuming the suspended program, because it holds a lock that others may be waiting for"
-                )
+                for witness in self._witness, self._callers_witness:
+                    if witness and pid == witness.pid:
+                        witness.pid = 0  # It was killed, and its pid may be reused.
+            elif os.WSTOPSIG(status) in STOPS:
+                self._handle_stop(pid, os.WSTOPSIG(status))
+
+    def _handle_stop(self, pid: int, number: int) -> None:
+        if self._callers_witness and pid == self._callers_witness.pid:
+            self._terminal.request(self._callers_group)
+            if number == signal.SIGTSTP:
+                self._terminal.notify("not suspending the program, because it holds a lock")
+        elif number == signal.SIGTSTP:
+            # The program is not the shell's child, so the shell would not notice Ctrl-Z or resume it.
+            _kill(-self._pid, signal.SIGCONT)
+            if self._terminal.foreground() == self._pid:
+                self._terminal.request(self._pid)
+            self._terminal.notify(
+                "resuming the suspended program, because it holds a lock that others may be waiting for"
+            )
+        else:
+            self._terminal.request(self._pid)
+            if pid == self._pid and not self._terminal.is_available():
+                self._terminal.notify("the program holds the lock and is waiting for the terminal; run `fg`")
 
     def _signal_group(self, number: int) -> None:
         self._signals.add(number)
         _kill(-self._pid, number)
+        _kill(-self._pid, signal.SIGCONT)  # A stopped process cannot handle the signal.
 
     def _kill_all(self) -> None:
         self._signal_group(signal.SIGKILL)
@@ -211,10 +335,10 @@ def _prctl(option: int, value: int) -> None:
         ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value))
 
 
-def _report(message: str) -> None:
+def _report(message: str, descriptor: int = 2) -> None:
     with suppress(OSError):
-        os.write(2, f"pyraft: {message}\n".encode(errors="backslashreplace"))
+        os.write(descriptor, f"pyraft: {message}\n".encode(errors="backslashreplace"))
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), sys.argv[2:]))
+    sys.exit(main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]))
