@@ -62,6 +62,7 @@ spec:
   serviceName: pyraft
   replicas: 3
   # Start all pods at once. A new cluster bootstraps only when all initial members are running.
+  # With this policy, a rollout can stop a second pod while one is down. See README.md before you change the template.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: pyraft}
