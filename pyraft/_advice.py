@@ -11,6 +11,8 @@ from ast import literal_eval
 from collections.abc import Callable
 from shlex import quote
 
+from .errors import EMPTY_START
+
 TLS_WITH_TRANSPORT = (
     "tls cannot secure a custom transport, so the members might send plain text. Omit tls, configure "
     "encryption in the transport, and put a proxy with TLS in front of the client port"
@@ -18,6 +20,7 @@ TLS_WITH_TRANSPORT = (
 
 # Hints whose CLI form is more than a translated call. Messages must use these constants.
 NO_CLUSTER_HINT = "pass bootstrap= to open(), call bootstrap_cluster(), or add it to a cluster"
+DESPITE_JOINING_HINT = ", even with joining=True, or with join= if none of those servers reports a cluster"
 OTHER_TRANSPORT_HINT = "perhaps it uses another transport"
 SECOND_WORKER_HINT = (
     ". If several worker processes run this code, as under gunicorn or uvicorn, another worker has already "
@@ -50,6 +53,11 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
     (rf"add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members add {} {} --no-vote`"),
     (r"recover_cluster\b(?:\(\))?", "`pyraft recover`"),
     (re.escape(NO_CLUSTER_HINT), "use --members to create a cluster, or --join to join an existing one"),
+    (
+        re.escape(EMPTY_START),
+        "Before a server starts empty, list all current voters in --members, or use --join instead",
+    ),
+    (re.escape(DESPITE_JOINING_HINT), ""),
     (r"bootstrap=", "--members"),
     (rf"advertise={_STRING}", "--advertise {}"),
     (rf"tls={_NO_VALUE}", "--ca, --certificate and --key"),

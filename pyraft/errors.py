@@ -43,11 +43,17 @@ from __future__ import annotations
 
 from typing import Any
 
+EMPTY_START = (
+    "Before a server starts empty, list all current voters in bootstrap=, or omit it and pass joining=True "
+    "(join= for a Server or embed)"
+)
+"""The rule that accompanies advice to empty a directory. A server that lists only itself founds a second cluster."""
+
 REJOIN = (
     "If the other servers have a quorum without this one, move its data directory away and restart it with "
     "an empty one; it then rejoins as a new member. Otherwise, this may be the last copy of committed "
     "entries: keep it and restore what is missing. Do not truncate any file, because votes and "
-    "acknowledged writes may depend on the lost data"
+    f"acknowledged writes may depend on the lost data. {EMPTY_START}"
 )
 """Recovery advice that is appended to the message of a CorruptStoreError."""
 
@@ -351,7 +357,8 @@ class ConfigError(RaftError, ValueError):
 class ForeignLogError(ConfigError):
     """The server to be added has a corrupt log or the log of another cluster. Nothing was changed.
 
-    Check that the server uses the right data directory, or restart it with an empty one.
+    Check that the server uses the right data directory, or restart it with an empty one, and with
+    ``joining=True`` or ``join`` instead of ``bootstrap``.
     """
 
 

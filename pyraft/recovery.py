@@ -36,7 +36,15 @@ from .core.snapshot.disk_startup import check_not_on_disk, closed_on_failure, fi
 from .core.snapshot.startup import check_reaches, restore_newest
 from .core.state.node_log import NodeLog
 from .core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_hard_state
-from .errors import ConfigError, FSMFailedError, NodeFailedError, RaftError, SnapshotFailedError, StorageError
+from .errors import (
+    EMPTY_START,
+    ConfigError,
+    FSMFailedError,
+    NodeFailedError,
+    RaftError,
+    SnapshotFailedError,
+    StorageError,
+)
 from .fsm import FSM, FSMSnapshot, check_plain_methods, disk_state
 from .log import Log, LogType
 from .logstore._custom import allow_empty_log
@@ -346,7 +354,7 @@ def _check_can_lead(server_id: str, configuration: Configuration) -> None:
     ids = ", ".join(repr(server.id) for server in configuration.servers)
     if configuration.find(server_id) is not None:
         problem = f"lists {server_id!r} as a non-voter"
-        advice = "Make it a voter, or recover a voter and then add this server with an empty directory"
+        advice = f"Make it a voter, or recover a voter and then add this server with an empty directory. {EMPTY_START}"
     else:
         problem = f"does not include {server_id!r} (its IDs are {ids})"
         advice = "Correct the ID"

@@ -34,7 +34,6 @@ from .output import print_out, print_safely, printable, strip_quotes
 from .process import STARTUP_LINE, ensure_temp_dir, on_hangup
 
 if TYPE_CHECKING:
-    from ..configuration import Configuration
     from ..server import Server
     from ..transport.tls import Tls
 
@@ -134,18 +133,17 @@ def serve(options: Namespace) -> int:
             print_out(
                 STARTUP_LINE.format(id=status.id, clients=server.clients) + f", members at {status.address}"
             )
-            _warn_if_join_missing(options, status.configuration)
             while not signals and not stopping.wait(_POLL_INTERVAL) and server.raft.state.name != "SHUTDOWN":
                 pass
             failure = server.raft.failure
     except (CorruptStoreError, ReplicaDivergedError) as error:
-        raise ExitError(CORRUPT, str(error)) from error
+        raise ExitError(CORRUPT, _with_cli_advice(str(error))) from error
     except ConfigError as error:
         raise ExitError(USAGE, _with_cli_advice(str(error))) from error
     except RaftError as error:
         raise ExitError(NEGATIVE, _with_cli_advice(str(error))) from error
     if failure is not None:
-        raise ExitError(exit_code(failure), f"the server stopped: {failure}")
+        raise ExitError(exit_code(failure), _with_cli_advice(f"the server stopped: {failure}"))
     return SUCCESS
 
 
@@ -173,20 +171,6 @@ def _warn_if_root(directory: str) -> None:
             owner,
             owner,
             shell_word(directory),
-        )
-
-
-def _warn_if_join_missing(options: Namespace, members: Configuration) -> None:
-    """Warn if this command line would bootstrap a new, empty cluster after the loss of the disk."""
-    other = next((server for server in members.servers if server.id != options.id), None)
-    is_joining = options.join or options.standby
-    if other is not None and not is_joining and len(parse_members(options.members or "")) < 2:
-        _log.warning(
-            "%r was bootstrapped alone, but the cluster now has other members. Add --join %s to its "
-            "command line. Otherwise, after losing its disk, it would bootstrap a separate cluster and "
-            "accept writes that the other members never see",
-            options.id,
-            other.address,
         )
 
 

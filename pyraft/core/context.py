@@ -112,6 +112,7 @@ class NodeContext(NodeServices):
         # Whether this server has been running since its cluster's log held nothing but the first entries.
         self.is_founder = state.log.last.index == 1
         self.is_joining = False  # Set before the server starts; see roles/vote_guard.py.
+        self.awaits_cluster_search = False  # Likewise; see roles/discovery.py.
         # The ID and address of a leader whose log showed that it belongs to another cluster.
         self.foreign_leader: tuple[str, str] | None = None
         self._diverged: tuple[int, LogPosition] | None = None  # See mark_diverged().
@@ -381,6 +382,7 @@ class NodeContext(NodeServices):
                 for s in current.latest.servers
             )
             self.log.info("configuration changed index=%d members=[%s]", current.latest_index, members)
+            self.problems.warn_if_outgrown()
 
 
 class _PendingTransfer(NamedTuple):

@@ -266,6 +266,8 @@ class Node:
             context.id, context.header.addr, stored_configuration, self.initial_configuration
         ):
             context.log.warning("%s", text)
+        context.problems.is_joining = context.is_joining
+        context.problems.warn_if_outgrown()
         fsm_warning = problems.register_fsm(
             self._fsm, self, is_restored=context.fsm.has_changed or context.fsm.disk is not None
         )

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from ..configuration import Configuration
-from ..errors import CorruptStoreError, TransportError, UnsupportedProtocolError
+from ..errors import EMPTY_START, CorruptStoreError, TransportError, UnsupportedProtocolError
 from ..log import COMMAND, Log, LogType
 from ..messages import (
     OLDEST_ACCEPTED_PROTOCOL_VERSION,
@@ -440,7 +440,7 @@ def diverged_error(state: NodeState, leader: RpcHeader) -> CorruptStoreError:
         "a restore before a quorum has the snapshot, if several servers were recovered manually, or if a "
         "server uses a diverged copy of the cluster's data. In these cases, stop this server, move its data "
         "directory away and restart it with an empty one; it rejoins as a new member. Otherwise, keep both "
-        "servers' data directories and report a bug: Raft forbids this (§5.4)"
+        f"servers' data directories and report a bug: Raft forbids this (§5.4). {EMPTY_START}"
     )
 
 

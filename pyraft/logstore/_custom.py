@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from ..errors import ConfigError, CorruptStoreError
+from ..errors import EMPTY_START, ConfigError, CorruptStoreError
 from ..log import Log
 from .base import LogStore, StableStore
 from .cache import LogCache
@@ -29,7 +29,8 @@ def lost_part_error(problem: str) -> CorruptStoreError:
     return CorruptStoreError(
         f"{problem}, so votes or acknowledged writes may be missing. Pass the same directory and stores at "
         "every start. If one is lost and the other servers have a quorum, start with an empty directory and "
-        "empty stores, so that this server rejoins. Otherwise, keep them all and restore what is missing"
+        "empty stores, so that this server rejoins. Otherwise, keep them all and restore what is missing. "
+        f"{EMPTY_START}"
     )
 
 

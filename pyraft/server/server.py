@@ -7,8 +7,9 @@ import logging
 import os
 import platform
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
@@ -41,7 +42,7 @@ from .gateway.health import is_loopback
 from .http.app import App
 from .http.auth import AccessList, Authorizer, checked_hosts
 from .http.fork_safety import register_listener
-from .join import JoinTargets, join_cluster, parse_join, prepare_join
+from .join import JoinTargets, join_cluster, parse_join, prepare_join, search_before_bootstrap
 from .reload import CredentialReloader
 from .state_kind import check_state_kind
 from .trust import MemberPortFilter, exposure, shares_ca
@@ -67,6 +68,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 _STOP_SECONDS = 10.0
+_DECISION_SECONDS = 10.0
+"""Seconds that ``start`` waits for a search, which would otherwise use up the timeout of the caller's next call."""
 _CLIENT_CLOSE_SECONDS = 1.0
 """Seconds that each in-process client gets to close its session at shutdown."""
 _KEEP_ALIVE_SECONDS = 30
@@ -117,7 +120,7 @@ class Server:
         """Bind both ports and open the data directory. Nothing runs until ``start`` is called.
 
         Args:
-            path, id, address, bootstrap, config, advertise: As for ``Raft.open``. Pass the same values at
+            path, id, address, bootstrap, config, advertise: As for ``Raft.open``. Pass them at
                 every start. Without ``transport``, ``address`` defaults to "127.0.0.1:7000".
             clients: The "host:port" on which to serve HTTP. Port 0 selects a free port. An address other than
                 loopback requires ``tls``, ``rights`` or ``insecure``. With ``tls`` but no ``rights``, clients
@@ -127,6 +130,8 @@ class Server:
                 "host:port,host:port" or a list. The server tries each IP address of a name, and skips its own
                 address. Either the member port or the client port works, and the latter may be a URL. With
                 ``transport``, pass the address of a member's transport, or a list of such addresses.
+                An empty server whose ``bootstrap`` has no other voter asks these servers for up to five
+                seconds, and founds a cluster unless one of them reports that it has one.
             fsm: A custom state machine. Defaults to a new ``Store``.
             store: Whether to serve keys, locks and queues beside a custom ``fsm``. The leader enables them once
                 every member has this option. From then on, a member without it stops with an error.
@@ -227,17 +232,23 @@ class Server:
         self._local: tuple[App, uvicorn.Server, Task] | None = None
         self._joining: Task | None = None
         self._join_problem: str | None = None
+        self._first_members = components.discovery_configuration or Configuration()
         # Distinguishes members of different clusters that have the same id.
         self._run_id = os.urandom(8).hex()
         self._stopping: Signal = self._runtime.signal()
 
     def start(self) -> None:
-        """Start the Raft server and serve clients in the background, without waiting for a leader."""
+        """Start the Raft server and serve clients in the background, without waiting for a leader.
+
+        Outside an event loop, a server that must choose between ``bootstrap`` and ``join`` does so first.
+        """
         self._review_trust(self._tls)  # Before the member port accepts its first request.
+        id, decide = self.raft.config.local_id, None
         if self._join:
             prepare_join(self.raft, self._directory)
+            if [voter.id for voter in self._first_members.voters] == [id]:
+                decide = RaftInternals(self.raft).defer_bootstrap()
         self.raft.start()
-        id = self.raft.status().id
         gateway = Gateway(
             self.raft,
             self.fsm,
@@ -252,7 +263,11 @@ class Server:
         self._verification.start(self.raft, self.fsm)
         self._task = self._runtime.spawn(f"pyraft-{id}-http", self._serve)
         if self._join:
-            self._joining = self._runtime.spawn_for_program(f"pyraft-{id}-join", self._join_cluster)
+            decided = self._runtime.signal()
+            join = partial(self._join_cluster, decide, decided)
+            self._joining = self._runtime.spawn_for_program(f"pyraft-{id}-join", join)
+            if decide is not None and self._runtime.must_not_wait() is None:
+                decided.wait(_DECISION_SECONDS)
 
     def _serve_owner(self, path: str) -> None:
         """Make a started server also serve a Unix socket, without TLS or tokens. Only this user can open it."""
@@ -470,14 +485,13 @@ class Server:
         assert self._http is not None
         self._http.run([self._socket])
 
-    def _join_cluster(self) -> None:
-        join_cluster(
-            self.raft,
-            self._directory,
-            JoinTargets(self._runtime, self._join, self._run_id, self._tls, self._has_default_transport),
-            self._stopping,
-            self._set_join_problem,
-        )
+    def _join_cluster(self, decide: Callable[[bool], None] | None, decided: Signal) -> None:
+        raft, directory, stopping = self.raft, self._directory, self._stopping
+        targets = JoinTargets(self._runtime, self._join, self._run_id, self._tls, self._has_default_transport)
+        if decide is not None:
+            search_before_bootstrap(raft, directory, targets, self._first_members, stopping, decide)
+        decided.set()
+        join_cluster(raft, directory, targets, stopping, self._set_join_problem)
 
     def _set_join_problem(self, text: str | None) -> None:
         self._join_problem = text

@@ -13,6 +13,7 @@ from typing import Any
 from ..._addresses import display_name
 from ...configuration import Configuration, MembershipStep, Server
 from ...errors import (
+    EMPTY_START,
     ConfigError,
     EnqueueTimeoutError,
     ForeignLogError,
@@ -152,7 +153,7 @@ class StepRunner:
                 if known.get(id) != target[id]:
                     if isinstance(error, OtherClusterError):
                         raise ForeignLogError(
-                            f"{error}. A new member needs an empty data directory"
+                            f"{error}. A new member needs an empty data directory. {EMPTY_START}"
                         ) from None
                     unreachable[id] = (
                         f"{display_name(id)} ({display_name(target[id])}) is unreachable: {error}"

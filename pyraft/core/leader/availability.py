@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from ..._addresses import display_name
 from ...configuration import Configuration
+from ...errors import EMPTY_START
 from ..context import NodeContext
 from ..rules.election import majority
 
@@ -63,7 +64,7 @@ def why_unfit(node: NodeContext, id: str, *, needs_majority: bool = False) -> Un
     if peer.differs_at and node.state.configuration.find(id) is None:  # Only members are reported.
         return Unfit(
             f"{name} diverged from the leader at log index {peer.differs_at}: commands had different results "
-            "or exceptions. Start it with the cluster's state machine and an empty directory",
+            f"or exceptions. Start it with the cluster's state machine and an empty directory. {EMPTY_START}",
             has_diverged=True,
         )
     if peer.checked_index < 0 or any(

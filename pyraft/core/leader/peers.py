@@ -15,7 +15,7 @@ from typing import BinaryIO, NamedTuple
 
 from ..._addresses import display_name
 from ...configuration import Server, Suffrage
-from ...errors import ConfigError, RaftError
+from ...errors import EMPTY_START, ConfigError, RaftError
 from ...messages import Response, StandingResponse
 from ...observers import PeerObservation
 from ...snapshots.base import SnapshotMeta
@@ -279,7 +279,7 @@ class Peers:
             "%s at %s has lost entries that it acknowledged: its log reached index %d and now ends at %d. "
             "Its data directory may have been restored from an older copy. The entries will be replicated "
             "again, but it may also have forgotten its votes: remove it, then add it again with an empty "
-            "directory. Never restore a single member from a copy",
+            f"directory. Never restore a single member from a copy. {EMPTY_START}",
             display_name(server.id),
             display_name(server.address),
             acknowledged,

@@ -45,6 +45,7 @@ from ..rules.timing import backoff_delay
 from ..state.events import (
     BootstrapRequested,
     CampaignRequested,
+    ClusterSearchFinished,
     LeaderQuery,
     LeaderRequest,
     NodeFailed,
@@ -76,7 +77,10 @@ _MISMATCH_ADVICE = (
 
 
 class Discovery:
-    """The startup role that queries the listed servers, then bootstraps or starts to catch up."""
+    """The startup role that queries the listed servers, then bootstraps or starts to catch up.
+
+    A sole voter has nobody to query. If its host searches for a cluster elsewhere, it waits for the result.
+    """
 
     def __init__(self, node: NodeContext, configuration: Configuration) -> None:
         self._node = node
@@ -93,6 +97,8 @@ class Discovery:
         node = self._node
         node.enter(RaftState.FOLLOWER)
         members = ", ".join(server.id for server in self._configuration.voters)
+        if node.awaits_cluster_search:
+            members = "the servers to join"
         node.problems.set_problem(
             "arrival",
             f"started with an empty disk; waiting for responses from all of {members} to determine whether "
@@ -108,20 +114,31 @@ class Discovery:
 
     def _wait_for_peers(self) -> Transition:
         node = self._node
+        is_searching = node.awaits_cluster_search
         log_at = node.runtime.now() + 1.0
-        while self._is_blocked(self._pending_voters()):
+        while is_searching or self._is_blocked(self._pending_voters()):
             event = node.next_event(min([log_at, *(until for _, until in self._mismatches.values())]))
             match event:
                 case None if node.runtime.now() < log_at:
                     pass  # a recorded mismatch may have expired
                 case None:
                     log_at = node.runtime.now() + _LOG_INTERVAL
-                    self._log_pending_voters()
+                    if not is_searching:
+                        self._log_pending_voters()
+                case ClusterSearchFinished(is_found=True):
+                    return Transition(RoleName.FOLLOWER)
+                case ClusterSearchFinished():
+                    break
+                case IncomingRpc(request=AppendEntriesRequest()) if is_searching:
+                    return Transition(
+                        RoleName.FOLLOWER, pending_rpc=event
+                    )  # The cluster has found this server.
                 case PeerInfoReceived():
                     node.problems.record_success(event.peer)
                     self._peer_info[event.peer] = event.info
                 case IncomingRpc(request=StandingRequest() as request):
-                    self._compare_members(request)
+                    if not is_searching:
+                        self._compare_members(request)
                     event.respond(replace(on_peer_info(node), first_members=self._configuration))
                 case IncomingRpc(request=AppendEntriesRequest()) if (
                     self._is_non_member() and not self._pending_voters()

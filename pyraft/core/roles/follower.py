@@ -247,7 +247,7 @@ class Follower:
                 node,
                 event,
                 f"cannot bootstrap {node.id}: it already has state. Start it without bootstrapping, or use "
-                "an empty directory",
+                "an empty directory to create a separate cluster",
             )
             return
         try:

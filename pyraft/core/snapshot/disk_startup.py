@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from ...configuration import Configuration, decode_configuration
 from ...errors import (
+    EMPTY_START,
     REJOIN,
     ConfigError,
     CorruptStoreError,
@@ -70,7 +71,7 @@ def check_not_on_disk(hard_state: HardState, fsm: FSM) -> None:
             f"this server's state machine keeps its state on disk, but {type(fsm).__name__} is not an "
             "OnDiskFSM and would start without that state. Nothing was changed. Pass the on-disk state "
             "machine. To switch to one in memory, start the server with an empty directory, so that it "
-            "receives a snapshot from the leader, or restore a backup into a new cluster"
+            f"receives a snapshot from the leader, or restore a backup into a new cluster. {EMPTY_START}"
         )
 
 

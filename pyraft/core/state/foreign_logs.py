@@ -10,6 +10,7 @@ The check compares log checksums, which a request carries in its ``lineage`` fie
 from __future__ import annotations
 
 from ...configuration import Server
+from ...errors import EMPTY_START
 from ...log import Log
 from ...messages import (
     AppendEntriesRequest,
@@ -32,7 +33,7 @@ from .node_state import NodeState
 
 FOREIGN_LOG_ADVICE = (
     "Stop the server that has the wrong data, move its data directory away, and restart it with an empty "
-    "one; it will catch up from the other members"
+    f"one; it will catch up from the other members. {EMPTY_START}"
 )
 """The advice appended to messages about a foreign log."""
 

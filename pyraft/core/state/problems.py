@@ -20,8 +20,9 @@ from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from ..._addresses import display_name
-from ..._advice import NO_CLUSTER_HINT, OTHER_TRANSPORT_HINT
+from ..._advice import DESPITE_JOINING_HINT, NO_CLUSTER_HINT, OTHER_TRANSPORT_HINT
 from ...configuration import Configuration, Server, Suffrage
+from ...errors import EMPTY_START
 from ...fsm import FSM
 from ...transport.base import PossibleProtocolMismatchError, WrongServerError
 from .node_state import NodeState, RaftState
@@ -69,6 +70,7 @@ class Problems:
 
     Attributes:
         initial_configuration: The initial configuration given at startup, or an empty one.
+        is_joining: Whether the server was started in order to be added to a cluster.
     """
 
     def __init__(
@@ -87,6 +89,8 @@ class Problems:
             transport_problems: Returns the problems that the transport reports.
         """
         self.initial_configuration = Configuration()
+        self.is_joining = False
+        self._has_warned_outgrown = False
         self._state = state
         self._address = address
         self._now = now
@@ -182,6 +186,14 @@ class Problems:
 
     # -- Reporting --
 
+    def warn_if_outgrown(self) -> None:
+        """Log ``outgrown_warnings`` once. It is not among the problems, because the cluster is healthy."""
+        state = self._state
+        if not self._has_warned_outgrown:
+            for text in outgrown_warnings(state.server_id, state.configuration, self.initial_configuration):
+                self._has_warned_outgrown = True
+                self._warn(text)
+
     def failure_reason(self, peer_id: str) -> str | None:
         """Return the reason why requests to the peer are failing, or None if they are not."""
         for record in list(self._unreachable.values()):
@@ -256,6 +268,10 @@ class Problems:
             return [f"{cluster} that does not include {display_name(id)}: {'' if is_new else _REMOVED}{join}"]
         if "arrival" in self._by_topic:
             return []
+        if not members.servers and self.is_joining:
+            return [
+                f"this server is waiting to be added to a cluster: unless it is joining by itself, {join}"
+            ]
         if not members.servers:
             return [f"this server has no cluster configuration: {NO_CLUSTER_HINT}"]
         own = members.find(id)
@@ -475,6 +491,22 @@ def startup_warnings(
     return warnings
 
 
+def outgrown_warnings(own_id: str, stored: Configuration, listed: Configuration) -> list[str]:
+    """Return a warning if this server is the only ``listed`` voter of a cluster that has since grown."""
+    others = [
+        server
+        for server in stored.servers
+        if server.id != own_id and (stored.is_voter(server.id) or listed.find(server.id) is None)
+    ]
+    if not others or [voter.id for voter in listed.voters] != [own_id]:
+        return []
+    return [
+        f"{own_id!r} is set to bootstrap alone, but its cluster also has {_ids(others)}. With an empty "
+        "directory, as after the loss of its disk, it would found a second cluster and accept writes that "
+        f"the other members never see{DESPITE_JOINING_HINT}. Change its settings now. {EMPTY_START}"
+    ]
+
+
 def single_server_warnings(
     own_id: str, stored: Configuration, initial_configuration: Configuration
 ) -> list[str]:
@@ -534,7 +566,8 @@ def _membership_warnings(own_id: str, stored: Configuration, listed: Configurati
     return [
         "bootstrap= differs from the stored configuration, which takes precedence: "
         f"{'; '.join(differences)}. A server that is added must start with an empty data directory. If the "
-        "membership changed while this server was down, it will receive the change from the leader"
+        "membership changed while this server was down, it will receive the change from the leader. "
+        f"{EMPTY_START}"
     ]
 
 

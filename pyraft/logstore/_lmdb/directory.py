@@ -30,7 +30,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from ..._advice import SECOND_WORKER_HINT
-from ...errors import REJOIN, ConfigError, CorruptStoreError, StorageError
+from ...errors import EMPTY_START, REJOIN, ConfigError, CorruptStoreError, StorageError
 from ...runtime.fs import disk_errors, make_directory, occupy_standard_streams, sync_directory, write_durably
 from ...runtime.process import IS_UNIX, check_unix
 from .verify import check_data_file
@@ -218,7 +218,8 @@ class CustomDirectory(StoreDirectory):
         if self._identity.get("format") != _CUSTOM or self.journal_file.exists():
             raise ConfigError(
                 f"{self.path} holds a log and votes in the default store, which custom stores would lack. Omit "
-                "log_store and stable_store. To change stores, let the server rejoin with an empty directory"
+                "log_store and stable_store. To change stores, let the server rejoin with an empty directory. "
+                f"{EMPTY_START}"
             )
         self._check_identity(self._identity, server_id)
         sync_directory(self.path)  # A killed process may have left the identity file's name unsynced.
@@ -470,5 +471,5 @@ class FileMonitor:
             "The server is stopping, because a restart would not find the writes that it acknowledges. If "
             "it was moved, move it back and restart the server. If it was deleted, the log and the votes "
             "are lost: if the other servers have a quorum, start this one with an empty directory so that "
-            "it rejoins; otherwise restore a backup"
+            f"it rejoins; otherwise restore a backup. {EMPTY_START}"
         )

@@ -6,7 +6,7 @@ import logging
 from functools import partial
 from typing import Any
 
-from ...errors import CommandFailedError, ConfigError
+from ...errors import EMPTY_START, CommandFailedError, ConfigError
 from ...fsm import UpdateNeededError
 from ...log import Log
 from ..calls import MIGRATE, Call, pack_migration
@@ -79,7 +79,7 @@ def check_not_skipped(owner: Machine, call: Call) -> None:
         raise UpdateNeededError(
             f"the log migrates the state to class version {call.version}, but this server has applied the earlier "
             "entries with that version, because it had previous=None. Pass the older class as previous=, empty "
-            "this server's data directory, and let it rejoin the cluster"
+            f"this server's data directory, and let it rejoin the cluster. {EMPTY_START}"
         )
 
 

@@ -60,7 +60,8 @@ def _warn_in_parent() -> None:
         _log.warning(
             "this process forked while a gRPC transport is running. gRPC's fork handlers can kill the child "
             "with SIGABRT, even if it never uses gRPC. Use the multiprocessing start method 'spawn' or "
-            "'forkserver', avoid preexec_fn, or start this process with GRPC_ENABLE_FORK_SUPPORT=0"
+            "'forkserver', avoid subprocess's preexec_fn, user, group and extra_groups, "
+            "or start this process with GRPC_ENABLE_FORK_SUPPORT=0"
         )
 
 

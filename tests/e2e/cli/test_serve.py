@@ -19,13 +19,11 @@ from pyraft.cli.main import main, make_parser
 from pyraft.cli.serve import (
     _LogFormatter,
     _open,
-    _warn_if_join_missing,
     _warn_if_root,
     exit_code,
     parse_config,
     parse_members,
 )
-from pyraft.configuration import Configuration
 from pyraft.errors import CorruptStoreError, StorageError, StoreFullError
 from tests.support.clusters import eventually
 from tests.support.ports import free_ports
@@ -101,28 +99,6 @@ def test_root_is_warned_about_a_directory_owned_by_another_user(tmp_path, caplog
     os.chown(tmp_path, 4242, 4242)
     _warn_if_root(str(tmp_path))
     assert f"`chown -R 4242 {tmp_path}`" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("more", "is_warned"),
-    [
-        ([], True),
-        (["--members", "n1=h:1"], True),
-        (["--members", "n1=h:1,n2=h:2"], False),
-        (["--join", "h:2"], False),
-    ],
-    ids=["alone", "one member", "two members", "joined"],
-)
-def test_server_bootstrapped_alone_is_advised_to_add_join_once_it_has_peers(
-    tmp_path, caplog, more, is_warned
-):
-    """After a disk loss, the same command line would bootstrap a new, empty cluster."""
-    options = make_parser().parse_args(["serve", str(tmp_path), "--id", "n1", *more])
-    for members in ({}, {"n1": "h:1"}):
-        _warn_if_join_missing(options, Configuration.of_voters(members))
-    assert not caplog.records
-    _warn_if_join_missing(options, Configuration.of_voters({"n1": "h:1", "n2": "h:2"}))
-    assert ("Add --join h:2" in caplog.text) is is_warned
 
 
 def test_log_formatter_escapes_control_characters_from_peers():

@@ -251,7 +251,7 @@ def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
             answer = send_http(server, method, "/v1/keys/a?timeout=0.1")
             assert answer.status == 503
             assert answer.json["error"].startswith(start)
-            assert "this server has no cluster configuration: use --members to create" in answer.json["error"]
+            assert "this server is waiting to be added to a cluster" in answer.json["error"]
 
 
 def test_membership_can_be_changed_through_any_member(tmp_path):

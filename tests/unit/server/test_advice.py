@@ -16,7 +16,7 @@ from pyraft._advice import ADVICE, shell_word, to_cli_advice
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.rules.bootstrap import PeerInfo, describe_non_member
 from pyraft.core.rules.membership import Change, MembershipChange
-from pyraft.core.state.problems import describe_peer_error, startup_warnings
+from pyraft.core.state.problems import describe_peer_error, outgrown_warnings, startup_warnings
 from pyraft.errors import TransportError
 from pyraft.transport._tcp.connection import listen
 from tests.support.nodes import server
@@ -119,6 +119,7 @@ def real_messages():
     literals = [text for file in files for text in string_literals(ast.parse(file.read_text("utf-8")))]
     return [
         *(text for text in literals if " " in text),
+        *outgrown_warnings("n1", KNOWN, Configuration.of_voters({"n1": "a:1"})),
         *startup_warnings("w", "x:1", OLD, None),
         *server(configuration=Configuration()).problems.describe(),
         describe_non_member("n4", "d:1", KNOWN, {"n2": PeerInfo(2, 5, KNOWN)}),
