@@ -187,9 +187,8 @@ class _WriteTimes:
             self._stored_index = stored_index
             self._recent.append(_Write(clock, self._current))
             if self._current and stored_index > self._last_index:
-                self._recent.append(
-                    _Write(clock, 0.0)
-                )  # A further write began and ended between two samples.
+                # A further write began and ended between two samples.
+                self._recent.append(_Write(clock, 0.0))
             self._started_at = None
             self._current = 0.0
         if is_storing:

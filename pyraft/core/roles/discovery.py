@@ -130,9 +130,8 @@ class Discovery:
                 case ClusterSearchFinished():
                     break
                 case IncomingRpc(request=AppendEntriesRequest()) if is_searching:
-                    return Transition(
-                        RoleName.FOLLOWER, pending_rpc=event
-                    )  # The cluster has found this server.
+                    # The cluster has found this server.
+                    return Transition(RoleName.FOLLOWER, pending_rpc=event)
                 case PeerInfoReceived():
                     node.problems.record_success(event.peer)
                     self._peer_info[event.peer] = event.info

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar
 
-from ...errors import ConfigError, CorruptStoreError
+from ...errors import EMPTY_START, ConfigError, CorruptStoreError
 from ...fsm import (
     Capabilities,
     Digest,
@@ -318,7 +318,7 @@ class SqliteFSM(OnDiskFSM):
             raise CorruptStoreError(
                 f"{self.__opened().current.path} has tables but no pyraft metadata, so the other members "
                 "may not have its rows. Move the directory away. To import an existing database, start "
-                "the cluster without it and pass the file to pyraft restore or Raft.restore"
+                f"the cluster without it and pass the file to pyraft restore or Raft.restore. {EMPTY_START}"
             )
         try:
             writer.executescript(schema)
@@ -522,7 +522,7 @@ class _Files:
         if match is None:
             raise CorruptStoreError(
                 f"{pointer} is missing or corrupt. Write the name of the database file into it, or empty the "
-                "data directory and let this server rejoin the cluster"
+                f"data directory and let this server rejoin the cluster. {EMPTY_START}"
             )
         return match[1], int(match[2])
 
