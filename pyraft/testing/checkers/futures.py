@@ -51,7 +51,7 @@ from ..sim.tasks import TaskGroup
 from ..sim_kv import CommandRefused
 from .coverage import CoverageObserver
 from .fsm import RestoreChecker
-from .state import ClusterView, Instant, Observations
+from .state import ClusterView, Instant, Observations, ObservedCluster
 
 _FSM_ERRORS = (CommandFailedError, ConflictError, StateFullError)
 """The errors that the state machines in ``pyraft.store`` raise."""
@@ -72,6 +72,7 @@ class _Checkers(Observations, Protocol):
     """The other checkers that this module calls."""
 
     coverage_observer: CoverageObserver
+    observed: ObservedCluster
     restores: RestoreChecker
 
     @property
@@ -250,20 +251,25 @@ def leader_term(server: SimServer) -> int:
     return leadership.term if leadership is not None and leadership.alive else 0
 
 
-def visible_commit(cluster: ClusterView, committed: int) -> int:
-    """Return the index that a read must cover if it begins now, when ``committed`` is the highest committed one.
+def visible_commit(cluster: ClusterView, observed: ObservedCluster) -> int:
+    """Return the index that a read must cover if it begins now.
 
     A leader raises its commit index just before it passes that index to its other threads. Until a state machine
-    or another server has it, no write can have been acknowledged, and so a read may still miss it.
+    or another server has it, no write can have been acknowledged, and so a read may still miss it. It may not miss
+    what an earlier leader has committed, even if no running server knows of that commit.
     """
-    visible, is_publishing = 0, False
+    committed = len(observed.committed) - 1
+    visible, publishing_term = 0, None
     for server in cluster.servers.values():
         if server.raft is not None:
             node = server.raft._node.context
             published = (node.leadership or node.state).commit_index
-            is_publishing |= published < node.state.commit_index == committed
+            if node.leadership and published < node.state.commit_index == committed:
+                publishing_term = node.leadership.term
             visible = max(visible, published, node.fsm.applied_index)
-    return min(visible, committed) if is_publishing else committed
+    while committed > visible and observed.committed_in[committed] == publishing_term:
+        committed -= 1
+    return committed
 
 
 def _means_not_applied(error: BaseException) -> bool:
@@ -382,7 +388,7 @@ class TrackedCall:
         self.kind = kind
         self.target = target
         self.committed = len(checker.committed) - 1
-        self.visible = visible_commit(cluster, self.committed)
+        self.visible = visible_commit(cluster, checker.observed)
         self.applied = 0 if server.raft is None else server.raft._node.context.fsm.applied_index
         self.last_led_term = seen.last_led_term
         self.leader_term = leader_term(server)

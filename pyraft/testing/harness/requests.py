@@ -67,7 +67,7 @@ class Requests:
     def read(self, server: SimServer) -> None:
         """Make a linearizable read, and have a leader confirm its role."""
         timeout, checker = self._rng.choice(self.timeouts), self._cluster.checker
-        end = visible_commit(self._cluster, len(checker.committed) - 1) + 1
+        end = visible_commit(self._cluster, checker.observed) + 1
 
         def check_state() -> None:
             missing = checker.committed[checker.seen(server.id).applied + 1 : end]
