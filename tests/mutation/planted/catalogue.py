@@ -21,6 +21,7 @@ from . import (
     quorum,
     reads,
     recovery,
+    restarts,
     sessions,
     snapshots,
     state_machines,
@@ -43,4 +44,5 @@ SUITES: tuple[Suite, ...] = (
     *reads.SUITES,
     *quorum.SUITES,
     *on_disk.SUITES,
+    *restarts.SUITES,
 )
