@@ -55,7 +55,8 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
     (re.escape(NO_CLUSTER_HINT), "use --members to create a cluster, or --join to join an existing one"),
     (
         re.escape(EMPTY_START),
-        "Before a server starts empty, list all current voters in --members, or use --join instead",
+        "Before a server starts empty, list all current voters in --members, or use --join instead (members= or "
+        "join= for embed)",
     ),
     (re.escape(DESPITE_JOINING_HINT), ""),
     (r"bootstrap=", "--members"),

@@ -96,7 +96,7 @@ class DirectCalls:
             late = [future for future, deadline in self._deadlines.items() if deadline <= now]
             is_parked, self._is_parked = self._is_parked, False
         text = (
-            _DISABLED
+            self._why_disabled()
             if is_parked
             else "timed out waiting for a check of the members' code. Nothing was changed"
         )
@@ -113,6 +113,13 @@ class DirectCalls:
     def _is_disabled(self, data: bytes) -> bool:
         return is_disabled_call(self._sessions, data)
 
+    def _why_disabled(self) -> str:
+        return (
+            _DISABLED
+            if self._raft.leader_id
+            else "this server knows no leader. Nothing was changed; see its status"
+        )
+
     def _park(self, call: _Waiting) -> bool:
         """Leave ``call`` to the next ``tick`` and return True, or fail it if it may not wait any longer."""
         deadline = call.arrived_at + _LEADERLESS_SECONDS if call.deadline == inf else call.deadline
@@ -122,7 +129,7 @@ class DirectCalls:
                 self._is_parked = True
                 return True
         if self._claim(call.future):
-            call.future.try_set_exception(NotAppliedError(_DISABLED))
+            call.future.try_set_exception(NotAppliedError(self._why_disabled()))
         return False
 
     def _claim(self, future: RaftFuture[Any]) -> bool:
