@@ -68,7 +68,7 @@ class Config:
     """
 
     max_append_entries: int = 4096
-    """The maximum number of entries in one AppendEntries request or one local log write."""
+    """The maximum number of entries in one AppendEntries request, local log write or call of ``apply_batch``."""
 
     max_append_bytes: int = 1024 * 1024
     """The approximate maximum size in bytes of one AppendEntries request or one local log write.

@@ -137,7 +137,7 @@ def recover_cluster(
     log = _open_log_for_recovery(config.local_id, *stores)
     is_understood = _check_entries(fsm, log, log.first_index)
     if load_hard_state(stable_store).is_on_disk:  # Otherwise, opening a state would bind the stores to it.
-        _check_disk_state(runtime, config.local_id, fsm, state_directory, *stores, may_rebuild=is_understood)
+        _check_disk_state(runtime, config, fsm, state_directory, *stores, may_rebuild=is_understood)
     recover_members(config.local_id, *stores, configuration, runtime=runtime)
 
 
@@ -183,7 +183,7 @@ def _recover_with_snapshot(
     log = NodeLog(log_store, position, b"" if restored is None else restored.lineage)
     is_understood = _check_entries(fsm, log, position.index + 1)
     directory = _data_directory(log_store, snapshot_store)
-    is_understood &= _apply_all(runtime, config.local_id, fsm, log, restored, directory)
+    is_understood &= _apply_all(runtime, config, fsm, log, restored, directory)
     if not is_understood:
         recover_members(
             config.local_id, log_store, stable_store, snapshot_store, configuration, runtime=runtime
@@ -219,7 +219,7 @@ def _recover_with_snapshot(
 
 def _check_disk_state(
     runtime: Runtime,
-    server_id: str,
+    config: Config,
     fsm: FSM,
     directory: str | os.PathLike[str] | None,
     log_store: LogStore,
@@ -248,7 +248,16 @@ def _check_disk_state(
     disk = DiskFsm(runtime, state, os.path.abspath(directory))
     with closed_on_failure(disk):
         if may_rebuild:
-            open_disk_state(runtime, server_id, fsm, disk, log_store, stable_store, snapshot_store)
+            open_disk_state(
+                runtime,
+                config.local_id,
+                fsm,
+                disk,
+                log_store,
+                stable_store,
+                snapshot_store,
+                config.max_append_entries,
+            )
         elif os.path.isdir(directory) and os.listdir(directory):
             disk.open()
     disk.close()
@@ -405,7 +414,7 @@ def _save_hard_state(stable_store: StableStore, hard_state: HardState) -> None:
 
 def _apply_all(
     runtime: Runtime,
-    server_id: str,
+    config: Config,
     fsm: FSM,
     log: NodeLog,
     restored: SnapshotMeta | None,
@@ -421,11 +430,13 @@ def _apply_all(
     """
     from .store.formats.log_fit import misfit
 
-    runner = FsmRunner.for_replay(runtime, server_id, fsm, log, restored)
+    runner = FsmRunner.for_replay(
+        runtime, config.local_id, fsm, log, restored, max_batch=config.max_append_entries
+    )
     is_comparable = True
     if directory is not None:
         record = RecordFile(directory)
-        runner.replay = ReplayCheck(server_id, log, runner.outcomes, record, is_read_only=True)
+        runner.replay = ReplayCheck(config.local_id, log, runner.outcomes, record, is_read_only=True)
         with disk_errors(f"cannot read the recorded outcomes in {directory}"):
             is_comparable = bool(runner.replay.end) or not record.read()
     try:

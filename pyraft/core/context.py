@@ -201,15 +201,8 @@ class NodeContext(NodeServices):
         self.compact()  # The new settings may retain fewer trailing entries.
 
     def _snapshot_taken(self, meta: SnapshotMeta) -> None:
-        if self.checkpoints is not None:
-            self.checkpoints.record_taken(meta)
-            self.compact()
-            return
-        log = self.state.log
-        if meta.index > log.snapshot.index:
-            # Publish the position before deleting the entries.
-            log.snapshot = LogPosition(meta.term, meta.index)
-            self.compact()
+        self.snapshots.record_taken(meta)  # Publish the position before deleting the entries.
+        self.compact()
 
     def compact(self) -> None:
         """Delete one batch of the entries that the snapshot covers, keeping the configured trailing entries.
@@ -226,8 +219,8 @@ class NodeContext(NodeServices):
             log.last.index - self.config.trailing_logs, log.sizes.suffix_start(self.config.trailing_bytes) - 1
         )
         max_entries = self.runtime.limits.compact_entries
+        upto = self.snapshots.limit_compaction(upto)
         if self.checkpoints is not None:
-            upto = self.checkpoints.limit_compaction(upto)
             # Deleting more than was appended since the previous step keeps up with any write rate.
             appended = 0 if self._total_at_step is None else log.sizes.total - self._total_at_step
             step = log.sizes.count_within(log.first_index, self.runtime.limits.compact_bytes + appended)

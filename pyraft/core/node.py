@@ -145,7 +145,14 @@ class Node:
                 state.check_hard_state()
             else:
                 state, restored, replayed = open_disk_state(
-                    runtime, config.local_id, fsm, disk, log_store, stable_store, snapshot_store
+                    runtime,
+                    config.local_id,
+                    fsm,
+                    disk,
+                    log_store,
+                    stable_store,
+                    snapshot_store,
+                    config.max_append_entries,
                 )
         if config.stop_on_divergence:
             check_previous_stop(stable_store)
@@ -169,6 +176,7 @@ class Node:
                 restored=restored,
                 disk=disk,
                 record=record,
+                max_batch=config.max_append_entries,
             ),
             notifier=notifier,
             spawn=lambda name, run: self._threads.spawn(name, run),
@@ -433,7 +441,10 @@ class Node:
         context = self.context
         finish_catch_up(context)
         context.compact()  # The previous run may have stopped between a snapshot and its compaction.
-        context.spawn("progress", partial(self.coordinator.progress.run, self._threads.fsm_stack))
+        context.spawn(
+            "progress",
+            partial(self.coordinator.progress.run, self._threads.fsm_stack, self._threads.snapshot_stack),
+        )
         if context.config.leader_priority:
             context.spawn("priority", self.coordinator.priority.run)
         transition = Transition(RoleName.FOLLOWER)

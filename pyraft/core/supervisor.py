@@ -69,6 +69,9 @@ class Supervisor:
     def fsm_stack(self) -> str:
         return self._fsm_task.stack()
 
+    def snapshot_stack(self) -> str:
+        return self._snap_task.stack()
+
     def join(self, grace: float | None) -> str | None:
         """Wait for all threads to exit. They must already have been signaled to stop.
 
@@ -133,6 +136,11 @@ class Supervisor:
         """Wait for the threads that run user code, and return a description of the first stuck one, or None."""
         context, runtime = self._context, self._runtime
         deadline = runtime.now() + grace
+        # A short snapshot or restore finishes in the first half. A long one has the second half to unwind.
+        interrupt_at = runtime.now() + grace / 2
+        for task in (self._fsm_task, self._snap_task):
+            task.join(max(interrupt_at - runtime.now(), 0))
+        context.fsm.is_interrupted = True
         stuck = None
         # A thread that is not in user code will exit on its own, so wait for it even after the grace period.
         if not self._fsm_task.join(max(deadline - runtime.now(), 0)) and (

@@ -5,13 +5,12 @@ See docs/design/on-disk-state.md.
 
 from __future__ import annotations
 
-import io
 import os
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, cast
+from typing import Any, BinaryIO, NamedTuple
 
 from ...errors import REJOIN, ConfigError, CorruptStoreError, FSMFailedError, RaftShutdownError
 from ...fsm import DiskState, UpdateNeededError
@@ -161,44 +160,6 @@ class DiskFsm:
                 f"OnDiskFSM.{name} failed for the state in {self.directory} with {error!r}. {advice}"
             )
             raise self._failure from error
-
-
-def stoppable(source: BinaryIO, is_stopping: Callable[[], bool]) -> BinaryIO:
-    """Return a reader of ``source`` that raises RaftShutdownError once ``is_stopping`` returns True.
-
-    A restore may take minutes. Shutdown does not have to wait for it, because closing the state discards it.
-    """
-    return cast(BinaryIO, _StoppableReader(source, is_stopping))
-
-
-class _StoppableReader(io.BufferedIOBase):
-    def __init__(self, source: BinaryIO, is_stopping: Callable[[], bool]) -> None:
-        self._source = source
-        self._is_stopping = is_stopping
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._source, name)  # such as peek(), which the same source has at startup
-
-    def readable(self) -> bool:
-        return True
-
-    def read(self, size: int | None = -1) -> bytes:
-        return self._checked().read(-1 if size is None else size)
-
-    def read1(self, size: int = -1) -> bytes:
-        return self.read(io.DEFAULT_BUFFER_SIZE if size < 0 else size)
-
-    def readline(self, size: int | None = -1) -> bytes:
-        return self._checked().readline(-1 if size is None else size)
-
-    def close(self) -> None:
-        super().close()
-        self._source.close()
-
-    def _checked(self) -> BinaryIO:
-        if self._is_stopping():
-            raise RaftShutdownError()
-        return self._source
 
 
 def read_to_end(source: BinaryIO) -> bool:

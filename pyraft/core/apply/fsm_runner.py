@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from ...config import Config
 from ...configuration import Configuration, decode_configuration
 from ...errors import (
     REJOIN,
@@ -35,7 +36,7 @@ from ...runtime.threads import Inbox, Runtime
 from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
-from .disk_fsm import DiskFsm, read_to_end, stoppable
+from .disk_fsm import DiskFsm, read_to_end
 from .errors import UnreadErrors, check_needs_no_sessions, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
@@ -43,11 +44,14 @@ from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, OutcomeHistory, except
 from .pace import Pace
 from .replay import RecordFile, ReplayCheck
 from .staged_restore import RestoreDecision, StagedRestore
+from .stoppable import stoppable
 
 if TYPE_CHECKING:
     from .events import Futures
 
 _log = logging.getLogger(__name__)
+
+DEFAULT_MAX_BATCH = Config().max_append_entries
 
 
 class FsmRunner:
@@ -67,6 +71,7 @@ class FsmRunner:
         replay: The comparison of those outcomes with the ones of earlier runs.
         calling: The name of the user code that is running, for error messages, or None.
         is_busy: Whether the thread is handling an event.
+        is_interrupted: Whether a shutdown has stopped waiting for ``restore`` and ``persist``.
         stalled_at: The latest ``position`` at which the progress thread found this thread stuck.
         stops_at_capture: Whether the thread exits after the next capture of the state, so that a final snapshot
             covers every applied entry.
@@ -88,6 +93,7 @@ class FsmRunner:
         restored: SnapshotMeta | None = None,
         disk: DiskFsm | None = None,
         record: RecordFile | None = None,
+        max_batch: int = DEFAULT_MAX_BATCH,
     ) -> None:
         """Initialize the runner.
 
@@ -99,6 +105,7 @@ class FsmRunner:
                 on-disk FSM, the position of its last commit.
             disk: The open state of an on-disk FSM.
             record: The file that keeps the outcomes between runs.
+            max_batch: The maximum number of commands in one call of ``apply_batch``.
         """
         self.applied_index = 0
         self._applied_term = 0
@@ -119,6 +126,7 @@ class FsmRunner:
         self._runtime = runtime
         self.calling: str | None = None
         self.stopping = False
+        self.is_interrupted = False
         self.stops_at_capture = False
         self.is_busy = False
         self.stalled_at: tuple[int, int, int] | None = None
@@ -139,6 +147,7 @@ class FsmRunner:
         self._is_abandoned = False
         self.capabilities = capabilities_of(fsm)
         self._batching = self.capabilities.batching
+        self._max_batch = max_batch
         self._encode_result = self.capabilities.encode_result
         self.outcomes = OutcomeHistory(
             TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS,
@@ -162,9 +171,12 @@ class FsmRunner:
         log: NodeLog,
         start: SnapshotMeta | None,
         disk: DiskFsm | None = None,
+        max_batch: int = DEFAULT_MAX_BATCH,
     ) -> FsmRunner:
         """Return a runner without a thread or futures, whose caller applies entries with ``apply_up_to``."""
-        return FsmRunner(runtime, server_id, fsm, log, lambda: None, lambda *_: None, start, disk)
+        return FsmRunner(
+            runtime, server_id, fsm, log, lambda: None, lambda *_: None, start, disk, max_batch=max_batch
+        )
 
     @property
     def has_staged_restore(self) -> bool:
@@ -698,7 +710,8 @@ class FsmRunner:
                 self.outcomes.add(logs[start].index, self._encode_result(logs[start], returned[0]))
         else:
             needs_commit_before = self.capabilities.needs_commit_before
-            while end < len(logs) and logs[end].type is COMMAND:
+            limit = min(len(logs), start + self._max_batch)
+            while end < limit and logs[end].type is COMMAND:
                 if needs_commit_before is not None and needs_commit_before(logs[end]):
                     break
                 end += 1
@@ -851,7 +864,7 @@ class FsmRunner:
     def _load(self, event: Restore, source: BinaryIO) -> bool:
         """Pass the snapshot to the FSM, and return False if a shutdown may have interrupted it."""
         is_on_disk = self.disk is not None
-        source = stoppable(source, self._is_stopping) if is_on_disk else source
+        source = stoppable(source, self._is_stopping)
         self.has_changed = True
         self.calling = "restore"
         try:
@@ -863,10 +876,10 @@ class FsmRunner:
         except NodeFailedError:
             raise
         except BaseException as raised:
-            if is_on_disk and self.stopping:
+            if self._is_stopping():
                 return False  # the next startup restores the snapshot
             raise restore_failure(event.meta, raised) from raised
-        return not (is_on_disk and self.stopping)  # the FSM may have ignored the reader's error
+        return not self._is_stopping()  # the FSM may have ignored the reader's error
 
     def _run_staged_restore(self, restore: StagedRestore) -> None:
         with self._staging():
@@ -882,6 +895,8 @@ class FsmRunner:
                     self._install(restore.meta)
                 case RestoreDecision.ROLLED_BACK:
                     self._roll_back(restore)
+                    if self._is_stopping():
+                        return  # the state may be partial, so reads stay blocked
                 case RestoreDecision.STOPPED:
                     # The state matches no log, so nothing may be applied to it. Closing an on-disk state
                     # discards the backup.
@@ -893,7 +908,7 @@ class FsmRunner:
         try:
             if self.disk is None:
                 self.calling = "restore"
-                restore.roll_back(self._fsm)
+                restore.roll_back(self._fsm, self._is_stopping)
             else:
                 self.calling = "open"
                 self.disk.reopen(self.applied_index)
@@ -932,8 +947,12 @@ class FsmRunner:
         return nullcontext() if self.disk is None else self.disk.staging()
 
     def _is_stopping(self) -> bool:
-        self._steps += 1  # an on-disk restore, which may take minutes, calls this for each read
-        return self.stopping
+        """Return whether a restore must end, in which case nothing more is applied, read or captured."""
+        self._steps += 1  # a restore, which may take minutes, calls this for each read
+        if self.is_interrupted:
+            self.stopping = True  # even if the queue was to be drained
+            return True
+        return self.stopping and self.disk is not None
 
     # fatal errors
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -18,9 +19,16 @@ _CHUNK_BYTES = 256 * 1024
 
 _log = logging.getLogger(__name__)
 
+BeforeWrite = Callable[[int], None]
+"""Called with the size of every write, so it must be cheap. It raises a ``RaftError`` to abort the snapshot."""
+
 
 def write_snapshot(
-    store: SnapshotStore, captured: CapturedState, transport: Transport, lineage: bytes
+    store: SnapshotStore,
+    captured: CapturedState,
+    transport: Transport,
+    lineage: bytes,
+    before_write: BeforeWrite = lambda size: None,
 ) -> SnapshotMeta:
     """Write ``captured`` to a new snapshot in ``store``, and return once it is durable.
 
@@ -34,32 +42,30 @@ def write_snapshot(
         StorageError: If the disk failed. No snapshot is stored.
     """
     try:
-        return _write(store, captured, transport, lineage)
+        return _write(store, captured, transport, lineage, before_write)
     finally:
         release(captured)
 
 
 def _write(
-    store: SnapshotStore, captured: CapturedState, transport: Transport, lineage: bytes
+    store: SnapshotStore,
+    captured: CapturedState,
+    transport: Transport,
+    lineage: bytes,
+    before_write: BeforeWrite,
 ) -> SnapshotMeta:
     try:
-        sink = _CountingSink(
-            store.create(
-                1,
-                captured.index,
-                captured.term,
-                captured.configuration,
-                captured.configuration_index,
-                transport,
-            )
+        sink = store.create(
+            1, captured.index, captured.term, captured.configuration, captured.configuration_index, transport
         )
     except RaftError:
         raise
     except Exception as error:
         raise StorageError(f"the snapshot store failed to create a snapshot: {error}") from error
     try:
-        _persist(captured.state, sink)
-        sink.complete(lineage)
+        size = persist(captured.state, sink, before_write)
+        sink.lineage = lineage
+        sink.close()
     except BaseException as error:  # includes SystemExit: user code must not end this thread
         cancel(sink)
         if isinstance(error, RaftError | KeyboardInterrupt):
@@ -74,7 +80,7 @@ def _write(
         captured.term,
         captured.configuration,
         captured.configuration_index,
-        sink.size,
+        size,
         lineage=lineage,
     )
 
@@ -142,29 +148,32 @@ def copy_all(source: BinaryIO, sink: SnapshotSink, size: int, check: Callable[[]
     return copied
 
 
-def persist(state: FSMSnapshot | bytes, sink: SnapshotSink) -> int:
+def persist(
+    state: FSMSnapshot | bytes, sink: SnapshotSink, before_write: BeforeWrite = lambda size: None
+) -> int:
     """Write ``state`` to ``sink`` and return the number of bytes. The caller closes or cancels the sink.
 
-    Exceptions from ``FSMSnapshot.persist`` propagate.
+    Exceptions from ``FSMSnapshot.persist`` propagate. So does the error of a write, even if the FSM caught it.
 
     Raises:
         SnapshotFailedError: If the FSM wrote nothing.
     """
-    counting = _CountingSink(sink)
-    _persist(state, counting)
-    return counting.size
-
-
-def _persist(state: FSMSnapshot | bytes, sink: _CountingSink) -> None:
+    counting = _CountingSink(sink, before_write)
     if isinstance(state, bytes):
-        sink.write(state)
-        return
-    state.persist(sink)
-    if not sink.size:
+        return counting.write(state)
+    try:
+        state.persist(counting)
+    except Exception:
+        if counting.error is None:
+            raise
+    if counting.error is not None:
+        raise counting.error
+    if not counting.size:
         raise SnapshotFailedError(
             "FSMSnapshot.persist wrote nothing. Write the entire state with sink.write(); even an empty "
             "state needs some bytes that restore() can read"
         )
+    return counting.size
 
 
 class _CountingSink(SnapshotSink):
@@ -174,8 +183,12 @@ class _CountingSink(SnapshotSink):
     sink because it is failing, and a partial state would then become the newest snapshot.
     """
 
-    def __init__(self, sink: SnapshotSink) -> None:
+    def __init__(self, sink: SnapshotSink, before_write: BeforeWrite) -> None:
         self._sink = sink
+        self._before_write = before_write
+        self._outer_exception = sys.exception()
+        self._is_complete = False
+        self.error: Exception | None = None  # why a write failed, which leaves a gap in the data
         self._closed = False
         self.size = 0
 
@@ -184,24 +197,34 @@ class _CountingSink(SnapshotSink):
         return self._sink.id
 
     def write(self, data: bytes) -> int:
+        if self.error is not None:
+            raise self.error.with_traceback(None)
         if self._closed:
             raise SnapshotFailedError("FSMSnapshot.persist wrote to its sink after closing it")
         if not isinstance(data, bytes):
             data = memoryview(data).cast("B")  # for a buffer of wider items, len() is not the size in bytes
-        self._sink.write(data)
-        self.size += len(data)
-        return len(data)
+        size = len(data)
+        try:
+            self._before_write(size)
+            self._sink.write(data)
+        except Exception as error:
+            self.error = error
+            raise
+        self.size += size
+        return size
 
     def flush(self) -> None:
         self._sink.flush()
 
     def close(self) -> None:
         self._closed = True
-
-    def complete(self, lineage: bytes) -> None:
-        """Publish the snapshot after ``persist()`` has returned."""
-        self._sink.lineage = lineage
-        self._sink.close()
+        self._is_complete = not self._is_failing()
 
     def cancel(self) -> None:
-        self._sink.cancel()
+        # A wrapper such as closing() also closes the sink after an error. If persist() then cancels instead
+        # of raising, nothing else shows that the data is partial.
+        if not self._is_complete or self._is_failing():
+            self._sink.cancel()
+
+    def _is_failing(self) -> bool:
+        return sys.exception() not in (None, self._outer_exception)

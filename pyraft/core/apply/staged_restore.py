@@ -18,9 +18,10 @@ from ...errors import FSMFailedError, RaftError, SnapshotFailedError, Unsupporte
 from ...fsm import FSM, Capabilities, FSMSnapshot, UpdateNeededError
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
-from .disk_fsm import read_to_end, stoppable
+from .disk_fsm import read_to_end
 from .errors import describe_restore_error
-from .persist import persist, release_state
+from .persist import release_state
+from .stoppable import stoppable
 
 if TYPE_CHECKING:
     from tempfile import _TemporaryFileWrapper
@@ -92,8 +93,7 @@ class StagedRestore:
         if not is_on_disk:
             self._capture_previous(capabilities.fsm)
         try:
-            reader = self._staged.read_back()
-            with stoppable(reader, is_stopping) if is_on_disk else reader as source:
+            with stoppable(self._staged.read_back(), is_stopping) as source:
                 if rewriter is None:
                     capabilities.fsm.restore(source)
                 elif (rewriter.restore_partial if self._is_partial else rewriter.restore_backup)(
@@ -121,8 +121,8 @@ class StagedRestore:
         self._decided.wait()
         return self.decision
 
-    def roll_back(self, fsm: FSM) -> None:
-        """Restore the previous state of ``fsm``.
+    def roll_back(self, fsm: FSM, is_stopping: Callable[[], bool]) -> None:
+        """Restore the previous state of ``fsm``, which may remain partial once ``is_stopping`` returns True.
 
         Raises:
             FSMFailedError: If that fails. The server must stop; it recovers the state from disk at the next
@@ -131,9 +131,11 @@ class StagedRestore:
         try:
             if self._open_previous is None:
                 raise SnapshotFailedError(self._rollback_error or "failed to write the previous state")
-            with self._open_previous() as source:
+            with stoppable(self._open_previous(), is_stopping) as source:
                 fsm.restore(source)
         except BaseException as raised:
+            if is_stopping():
+                return
             raise FSMFailedError(
                 f"the backup was not restored, and rolling back the state machine failed with {raised!r}, "
                 "so this server is stopping. Its disk is unchanged: restart it, and do not restore this "
@@ -147,11 +149,14 @@ class StagedRestore:
         self.decision = RestoreDecision.KEPT
         self._decided.set()
 
-    def reject(self, make_sink: Callable[[], SnapshotSink]) -> StagedSnapshot | None:
+    def reject(
+        self, make_sink: Callable[[], SnapshotSink], persist: Callable[[FSMSnapshot, SnapshotSink], int]
+    ) -> StagedSnapshot | None:
         """Decide to roll back, and prepare the previous state for the FSM thread to read.
 
         Args:
             make_sink: Creates a sink that holds the previous state on disk.
+            persist: Writes that state to the sink.
 
         Returns:
             The sink that the caller must cancel after the rollback, or None if none was needed.

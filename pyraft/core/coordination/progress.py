@@ -17,6 +17,7 @@ from ..rules.timing import MAX_TIME_AHEAD
 
 _INTERVAL = 1.0  # seconds
 _STALL_SAMPLES = 10
+_PERSIST_STALL_SAMPLES = 60
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)\n(?:    (.{1,200}))?', re.MULTILINE)
 _MAX_FRAMES = 6
@@ -32,6 +33,8 @@ class ProgressMonitor:
         self._stopping = node.runtime.signal()
         self._fsm_position, self._fsm_samples = node.fsm.position, 0
         self._commit_index, self._commit_samples = 0, 0
+        self._persist_position: int | None = None
+        self._persist_samples = 0
         self._fsm_problem = self._commit_problem = ""
 
     def stop(self) -> None:
@@ -46,12 +49,13 @@ class ProgressMonitor:
             problems.append(self._commit_problem)
         return problems
 
-    def run(self, fsm_stack: Callable[[], str]) -> None:
-        """Take samples until the server stops. ``fsm_stack`` returns the stack trace of the FSM thread."""
+    def run(self, fsm_stack: Callable[[], str], snapshot_stack: Callable[[], str]) -> None:
+        """Take samples until the server stops. The arguments return the stack traces of those threads."""
         reported = 0
         while not self._stopping.wait(_INTERVAL):
             self._node.is_periodic_work_due = True
             self._sample_fsm(fsm_stack)
+            self._sample_persist(snapshot_stack)
             self._sample_commit()
             self._sample_command_time()
             self._on_sample()
@@ -72,6 +76,19 @@ class ProgressMonitor:
                 f"{fsm.describe_work()}: {_application_frames(stack())}. Unblock that code, or restart this server"
             )
             fsm.stalled_at = position
+
+    def _sample_persist(self, stack: Callable[[], str]) -> None:
+        position = self._node.snapshots.persist_position
+        is_unchanged = position is not None and position == self._persist_position
+        self._persist_samples = self._persist_samples + 1 if is_unchanged else 0
+        self._persist_position = position
+        if self._persist_samples == _PERSIST_STALL_SAMPLES:
+            self._node.log.warning(
+                "FSMSnapshot.persist has written nothing for %.0f s: %s. The log grows until it returns. "
+                "Unblock that code, or restart this server",
+                self._persist_samples * _INTERVAL,
+                _application_frames(stack()),
+            )
 
     def _sample_commit(self) -> None:
         node, state = self._node, self._node.state

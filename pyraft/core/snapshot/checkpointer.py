@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import BinaryIO
 
 from ...errors import FSMFailedError, NothingNewToSnapshotError, RaftError, RaftShutdownError, StorageError
 from ...futures import SnapshotFuture
@@ -19,19 +19,15 @@ from ..apply.disk_fsm import DiskFsm
 from ..apply.events import CapturedState
 from ..rules.election import LogPosition
 from ..services import NodeServices
-from ..state.events import CompactionPending, NodeFailed, SnapshotTaken
+from ..state.events import CompactionPending, NodeFailed
 from ..state.leadership import Leadership, PeerReplication
 from .full_snapshots import Claim, FullSnapshots
 from .peer_snapshots import PeerSnapshots
 from .peer_streams import PeerSnapshot, PeerStreams
-from .retention import LogRetention
 from .schedule import SnapshotSchedule
-from .snapshotter import Snapshotter, _Grown, _Reconfigured, _Requested, _Result, _Stop
+from .snapshotter import Snapshotter, _Grown, _Reconfigured, _Result, _Stop
 from .startup import list_snapshots
 from .user_restore import UserRestoreRequest
-
-if TYPE_CHECKING:
-    from ..replication.snapshot_sender import SnapshotProvider
 
 _PAUSE_FACTOR = 4
 """The pause between the steps of a compaction, as a multiple of a step's duration.
@@ -55,14 +51,11 @@ class Checkpointer(Snapshotter):
         self._schedule = _CheckpointSchedule(node, store, log_directory)
         self._disk = disk
         self._leadership = leadership
-        self._retention = LogRetention(node)
         self._full = FullSnapshots(node, store, self._retention)
         self._peers = PeerSnapshots(node, self._retention, self._wake)
         self._streams = PeerStreams(node, disk.directory, self._retention, self._wake)
         self._single_use: set[SnapshotFuture] = set()  # accessed from any thread
         self._is_syncing = False
-        self._is_held_back = False  # whether a peer has limited the latest compaction; set by the main thread
-        self._compact_at = 0.0  # when to resume a compaction that was held back
         self._step_at: float | None = (
             None  # when the next step of a compaction is due; set by the main thread
         )
@@ -75,9 +68,6 @@ class Checkpointer(Snapshotter):
         self._single_use.add(future)
         future.add_done_callback(lambda _: self._single_use.discard(future))
         self.request(future)
-
-    def for_peer(self, replication: PeerReplication) -> SnapshotProvider:
-        return _PeerProvider(partial(self._open_for_peer, replication))
 
     @property
     def is_in_user_code(self) -> bool:
@@ -104,31 +94,12 @@ class Checkpointer(Snapshotter):
             self._full.mark_unreadable(meta)  # the next request gets a new snapshot
             raise StorageError(f"failed to read snapshot {meta.id}: {error}") from error
 
-    def _wake(self) -> None:
-        self._inbox.put(_Requested())
-
     # -- main thread --
 
     def record_taken(self, meta: SnapshotMeta) -> None:
         """Save the checkpoint ``meta``, up to which the state is durable, and allow compaction up to it."""
-        node, log = self._node, self._node.state.log
-        node.state.save_checkpoint(meta)
-        if meta.index <= log.snapshot.index:
-            return
-        needed = self._retention.oldest_needed()
-        if needed == log.snapshot.index and not 0 < log.first_index <= needed:
-            # The peer continues from an entry whose term only the snapshot position holds.
-            self._is_held_back = True
-        else:
-            log.snapshot = LogPosition(meta.term, meta.index)
-
-    def limit_compaction(self, upto: int) -> int:
-        """Return the last index up to ``upto`` that may be deleted without a peer needing another snapshot."""
-        needed = self._retention.oldest_needed()
-        if needed is None or needed > upto or needed >= self._node.state.log.snapshot.index:
-            return upto
-        self._is_held_back = True
-        return needed - 1
+        self._node.state.save_checkpoint(meta)
+        super().record_taken(meta)
 
     def compact_step(self, upto: int, max_entries: int) -> bool:
         """Delete one batch of entries, and return whether a ``CompactionPending`` event will follow.
@@ -228,15 +199,6 @@ class Checkpointer(Snapshotter):
         self._taken = max(self._taken, meta.index)
         self._publish(meta, finish)
 
-    def _publish(self, meta: SnapshotMeta, finish: Callable[[], None] = lambda: None) -> None:
-        """Tell the main thread that the state is durable up to ``meta``. May be called from any thread."""
-
-        def recorded() -> None:
-            finish()
-            self._wake()  # a snapshot may have become unnecessary
-
-        self._node.inbox.put(SnapshotTaken(meta, recorded))
-
     # full snapshots
 
     def _take_for_all(self, newer_than: int) -> None:
@@ -301,11 +263,8 @@ class Checkpointer(Snapshotter):
                 raise self._node.shut_down_error()
             check_wanted()
 
-        self._is_persisting = True
-        try:
-            return self._full.write(captured, check)
-        finally:
-            self._is_persisting = False
+        with self._persisting():
+            return self._full.write(captured, self._before_write, check)
 
     # cleaning up
 
@@ -324,20 +283,15 @@ class Checkpointer(Snapshotter):
         """Remove the snapshots and entries that are no longer needed, and return when to check again."""
         node = self._node
         now = node.runtime.now()
-        if now >= self._compact_at and self._is_held_back:
-            self._compact_at = now + node.config.heartbeat_timeout
-            self._is_held_back = False
-            if node.state.checkpoint is not None:
-                self._publish(node.state.checkpoint)
-        self._retention.expire()
-        is_waiting = self._peers.expire_failure() or self._is_held_back
+        retry_at = self._retry_compaction()
+        is_waiting = self._peers.expire_failure()
         is_waiting |= self._streams.release_unneeded()
         leadership = self._leadership()
         try:
             is_waiting |= self._full.remove_unneeded(list(leadership.peers.values()) if leadership else ())
         except RaftError as error:
             node.log.warning("failed to remove unneeded snapshots: %s", error)
-        return now + node.config.heartbeat_timeout if is_waiting else inf
+        return min(retry_at, now + node.config.heartbeat_timeout if is_waiting else inf)
 
 
 class _CheckpointSchedule(SnapshotSchedule):
@@ -345,10 +299,3 @@ class _CheckpointSchedule(SnapshotSchedule):
 
     def _max_bytes(self) -> int:
         return self._node.config.snapshot_bytes
-
-
-class _PeerProvider(NamedTuple):
-    open: Callable[[], tuple[SnapshotMeta, BinaryIO]]
-
-    def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
-        return self.open()

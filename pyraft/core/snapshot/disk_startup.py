@@ -31,7 +31,7 @@ from ...logstore.base import LogStore, StableStore
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.disk_fsm import DiskFsm, StatePosition
-from ..apply.fsm_runner import FsmRunner
+from ..apply.fsm_runner import DEFAULT_MAX_BATCH, FsmRunner
 from ..apply.outcomes import OutcomeHistory
 from ..rules.election import HardState
 from ..rules.log_checksum import ORIGIN_INDEX, Checkpoint, add_to_checksum, decode_checksums
@@ -117,6 +117,7 @@ def open_disk_state(
     log_store: LogStore,
     stable_store: StableStore,
     snapshot_store: SnapshotStore,
+    max_batch: int = DEFAULT_MAX_BATCH,
 ) -> OpenedState:
     """Open the state, and bring it up to the checkpoint from a snapshot or the log if it is behind.
 
@@ -153,7 +154,7 @@ def open_disk_state(
                 server_id,
             )
         start = replace(base, index=position.last_index, term=position.term)
-        runner = FsmRunner.for_replay(runtime, server_id, fsm, state.log, start, disk)
+        runner = FsmRunner.for_replay(runtime, server_id, fsm, state.log, start, disk, max_batch)
         runner.apply_up_to(base.index)
         position, replayed = StatePosition(base.index, base.term), runner.outcomes
     if position is not found or base.id:

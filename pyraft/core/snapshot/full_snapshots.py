@@ -6,15 +6,14 @@ See docs/design/on-disk-state.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import BinaryIO
 
 from ...errors import RaftError, StoreFullError
-from ...fsm import FSMSnapshot
 from ...runtime.overrides import find_override
-from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
+from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.events import CapturedState
-from ..apply.persist import write_snapshot
+from ..apply.persist import BeforeWrite, write_snapshot
 from ..rules.election import LogPosition
 from ..services import NodeServices
 from ..state.leadership import PeerReplication
@@ -99,7 +98,9 @@ class FullSnapshots:
             return False
         return True
 
-    def write(self, captured: CapturedState, check: Callable[[], None]) -> SnapshotMeta:
+    def write(
+        self, captured: CapturedState, before_write: BeforeWrite, check: Callable[[], None]
+    ) -> SnapshotMeta:
         """Write ``captured`` to a new snapshot.
 
         Args:
@@ -109,15 +110,20 @@ class FullSnapshots:
             RaftError: If the state machine or the store failed. No snapshot is stored.
         """
         node = self._node
+        unchecked = _CHECK_INTERVAL_BYTES
 
-        def before_write(size: int) -> None:
-            check()
-            self._check_room(size)
+        def check_write(size: int) -> None:
+            nonlocal unchecked
+            before_write(size)
+            unchecked += size
+            if unchecked >= _CHECK_INTERVAL_BYTES:
+                unchecked = 0
+                check()
+                self._check_room(size)
 
         lineage = node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index))
-        captured = replace(captured, state=_GuardedSnapshot(captured.state, before_write))
         started_at = node.runtime.now()
-        meta = write_snapshot(self._store, captured, node.transport, lineage)
+        meta = write_snapshot(self._store, captured, node.transport, lineage, check_write)
         elapsed = node.runtime.now() - started_at
         node.metrics.snapshot_seconds.add(elapsed)
         node.log.info(
@@ -206,43 +212,3 @@ class FullSnapshots:
             self._node.log.warning(
                 "failed to remove snapshot %s, which is no longer needed: %s", meta.id, error
             )
-
-
-class _GuardedSnapshot(FSMSnapshot, SnapshotSink):
-    """A captured state that calls ``check`` with the size of a write at intervals while it is persisted."""
-
-    def __init__(self, state: FSMSnapshot | bytes, check: Callable[[int], None]) -> None:
-        self._state = state
-        self._check = check
-        self._unchecked = _CHECK_INTERVAL_BYTES
-
-    def persist(self, sink: SnapshotSink) -> None:
-        self._sink = sink
-        if isinstance(self._state, bytes):
-            self.write(self._state)
-        else:
-            self._state.persist(self)
-
-    def release(self) -> None:
-        if isinstance(self._state, FSMSnapshot):
-            self._state.release()
-
-    @property
-    def id(self) -> str:
-        return self._sink.id
-
-    def write(self, data: bytes) -> int:
-        self._unchecked += len(data)
-        if self._unchecked >= _CHECK_INTERVAL_BYTES:
-            self._unchecked = 0
-            self._check(len(data))
-        return self._sink.write(data)
-
-    def flush(self) -> None:
-        self._sink.flush()
-
-    def close(self) -> None:
-        self._sink.close()
-
-    def cancel(self) -> None:
-        self._sink.cancel()

@@ -1,7 +1,7 @@
-"""Keeping the log for peers that are being rebuilt from a snapshot of an on-disk state.
+"""Keeping the log for peers that are being rebuilt from a snapshot.
 
-Checkpoints are cheap and frequent, whereas a transfer may take minutes. If the leader compacted its log in the
-meantime, the peer would need another snapshot as soon as it had installed the first.
+A transfer may take minutes. If the leader compacted its log in the meantime, the peer would need another
+snapshot as soon as it had installed the first.
 
 Nothing is kept for a peer that stays silent. A new leader knows nothing of a transfer, and may have to send
 another snapshot.
@@ -22,7 +22,7 @@ MIN_BYTES = 64 * 1024 * 1024
 
 
 class LogRetention:
-    """The snapshot that each peer was last given. The snapshot thread writes, and any thread may read."""
+    """The snapshot that each peer was last given. Thread-safe, because each dict operation is atomic."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -30,15 +30,17 @@ class LogRetention:
 
     def add(self, replication: PeerReplication, meta: SnapshotMeta) -> None:
         """Keep the entries after ``meta`` until the peer has acknowledged them."""
-        self._given = {**self._given, replication: meta}
+        self._given[replication] = meta
 
     def expire(self) -> None:
-        """Forget the peers for which nothing is kept any longer."""
-        self._given = {peer: meta for peer, meta in self._given.items() if self._needed(peer, meta)}
+        """Forget the peers whose replication has ended."""
+        for peer in self._given.copy():
+            if not peer.alive:
+                self._given.pop(peer, None)
 
     def oldest_needed(self) -> int | None:
         """Return the index of the oldest entry that a peer is to continue from, or None."""
-        return min(filter(None, (self._needed(*given) for given in self._given.items())), default=None)
+        return min(filter(None, (self._needed(*given) for given in self._given.copy().items())), default=None)
 
     def is_responding(self, replication: PeerReplication, progress_at: float = -inf) -> bool:
         """Return whether this server still replicates to the peer and has heard from it recently.

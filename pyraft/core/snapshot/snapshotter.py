@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar
 
 from ...configuration import Configuration
@@ -22,15 +24,17 @@ from ...errors import (
     SnapshotFailedError,
     StorageError,
 )
+from ...fsm import FSMSnapshot
 from ...futures import RaftFuture, SnapshotFuture
 from ...runtime.threads import Inbox
-from ...snapshots.base import SnapshotMeta, SnapshotStore
+from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..apply.events import CapturedState
-from ..apply.persist import release, write_snapshot
+from ..apply.persist import persist, release, write_snapshot
 from ..rules.election import LogPosition
 from ..services import NodeServices
-from ..state.events import RestoreFailed, SnapshotTaken
+from ..state.events import CompactionPending, RestoreFailed, SnapshotTaken
 from .received import ReceivedSnapshots
+from .retention import LogRetention
 from .schedule import SnapshotSchedule
 from .startup import OTHER_MEMBERS, snapshot_position
 from .user_restore import UserRestoreRequest, UserRestoreWriter
@@ -66,6 +70,13 @@ class _Stop(NamedTuple):
     pass
 
 
+class _PeerProvider(NamedTuple):
+    open: Callable[[], tuple[SnapshotMeta, BinaryIO]]
+
+    def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
+        return self.open()
+
+
 class Snapshotter:
     """The snapshot thread and its inbox.
 
@@ -93,12 +104,18 @@ class Snapshotter:
         self._taken = 0  # the index of the newest snapshot taken here
         self._stop_requested = False  # set by any thread
         self._is_persisting = False  # whether user code is running, which may never return
+        self._persist_steps = 0
+        self._retention = LogRetention(node)
+        self._recorded: SnapshotMeta | None = None  # the newest argument of record_taken()
+        self._is_held_back = False  # whether a peer has limited the latest compaction; set by the main thread
+        self._compact_at = 0.0  # when to resume a compaction that was held back
         self._restore_writer = UserRestoreWriter(
             node,
             store,
             post_result=lambda result: self._inbox.put(_Result(result)),
             wait=self._wait_for_result,
             is_stopping=lambda: self._stop_requested,
+            persist=self._persist,
         )
         self._restoring: RaftFuture[None] | None = None  # the active restore; its reader may never return
         self._aborted: RaftFuture[None] | None = None  # a restore that the leader has aborted
@@ -120,7 +137,11 @@ class Snapshotter:
 
     def for_peer(self, replication: PeerReplication) -> SnapshotProvider:
         """Return the source of the snapshots for one peer."""
-        return self
+        return _PeerProvider(partial(self._open_for_peer, replication))
+
+    def _open_for_peer(self, replication: PeerReplication) -> tuple[SnapshotMeta, BinaryIO]:
+        # Keep the log before opening the snapshot, because the store may first verify the entire file.
+        return self.open_newest(before_open=partial(self._retention.add, replication))
 
     def restore(self, restoring: UserRestoreRequest) -> None:
         """Request a user restore, which succeeds only if this server is the leader."""
@@ -143,7 +164,16 @@ class Snapshotter:
     @property
     def current_call(self) -> str:
         """A description of the user code that runs while ``is_in_user_code`` is true, for error messages."""
-        return "FSMSnapshot.persist" if self._restoring is None else "the reader passed to Raft.restore"
+        return (
+            "FSMSnapshot.persist"
+            if self._is_persisting or self._restoring is None
+            else "the reader passed to Raft.restore"
+        )
+
+    @property
+    def persist_position(self) -> int | None:
+        """A value that changes with each write of ``FSMSnapshot.persist``, or None if that is not running."""
+        return self._persist_steps if self._is_persisting else None
 
     @property
     def _is_stuck(self) -> bool:
@@ -186,7 +216,9 @@ class Snapshotter:
         """Return whether the store currently contains the snapshot ``meta``."""
         return any(other.id == meta.id for other in self._store.list())
 
-    def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
+    def open_newest(
+        self, before_open: Callable[[SnapshotMeta], None] = lambda meta: None
+    ) -> tuple[SnapshotMeta, BinaryIO]:
         """Return the metadata of the newest readable snapshot, and a reader that the caller must close.
 
         A snapshot is skipped if a newer, corrupt one at the same index has different members, because the
@@ -207,6 +239,7 @@ class Snapshotter:
                 if unusable.get(meta.index, meta.configuration) != meta.configuration:
                     self._node.log.error("not sending snapshot %s: %s", meta.id, OTHER_MEMBERS)
                     continue
+                before_open(meta)
                 try:
                     return self._store.open(meta.id)
                 except RaftError as error:
@@ -225,6 +258,47 @@ class Snapshotter:
         self._inbox.close(self._dispose)
         self._fail_all()
 
+    def _wake(self) -> None:
+        self._inbox.put(_Requested())
+
+    def _publish(self, meta: SnapshotMeta, finish: Callable[[], None] = lambda: None) -> None:
+        """Tell the main thread that the state is durable up to ``meta``. May be called from any thread."""
+
+        def recorded() -> None:
+            finish()
+            self._wake()  # a snapshot may have become unnecessary
+
+        self._node.inbox.put(SnapshotTaken(meta, recorded))
+
+    # -- main thread --
+
+    def record_taken(self, meta: SnapshotMeta) -> None:
+        """Allow compaction up to the durable snapshot ``meta``."""
+        log = self._node.state.log
+        if self._recorded is None or meta.index >= self._recorded.index:
+            self._recorded = meta
+        if meta.index <= log.snapshot.index:
+            return
+        needed = self._retention.oldest_needed()
+        if needed == log.snapshot.index and not 0 < log.first_index <= needed:
+            # The peer continues from an entry whose term only the snapshot position holds.
+            self._hold_back()
+        else:
+            log.snapshot = LogPosition(meta.term, meta.index)
+
+    def limit_compaction(self, upto: int) -> int:
+        """Return the last index up to ``upto`` that may be deleted without a peer needing another snapshot."""
+        needed = self._retention.oldest_needed()
+        if needed is None or needed > upto or needed >= self._node.state.log.snapshot.index:
+            return upto
+        self._hold_back()
+        return needed - 1
+
+    def _hold_back(self) -> None:
+        if not self._is_held_back:
+            self._is_held_back = True
+            self._wake()
+
     # -- snapshot thread --
 
     def run(self) -> None:
@@ -232,23 +306,38 @@ class Snapshotter:
         try:
             check_at = self._schedule.start(self._newest)
             while not self._stopping:
-                event = self._inbox.take(check_at)
+                retry_at = self._retry_compaction()
+                event = self._inbox.take(min(check_at, retry_at))
+                is_due = event is None and check_at <= retry_at
                 if isinstance(event, _Stop):
                     return
                 if isinstance(event, _NeededByPeer):
                     self._is_needed = True
                     self._take_for_all(newer_than=0)  # the existing snapshot is unusable
                     self._is_needed = False
-                elif event is None or isinstance(event, _Grown):
+                elif is_due or isinstance(event, _Grown):
                     self._check_schedule()
                 self._serve_requests()
                 if isinstance(event, _Reconfigured):
                     self._schedule.reset_threshold(self._newest)
-                if event is None or isinstance(event, _Reconfigured):
+                if is_due or isinstance(event, _Reconfigured):
                     check_at = self._schedule.next_check()
         finally:
             self._inbox.close(self._dispose)
             self._fail_all()
+
+    def _retry_compaction(self) -> float:
+        """Let the main thread retry a compaction that a peer has held back, and return when to check again."""
+        node = self._node
+        self._retention.expire()
+        if self._is_held_back and node.runtime.now() >= self._compact_at:
+            self._compact_at = node.runtime.now() + node.config.heartbeat_timeout
+            self._is_held_back = False
+            if self._recorded is None:
+                node.inbox.put(CompactionPending())
+            else:
+                self._publish(self._recorded)
+        return self._compact_at if self._is_held_back else inf
 
     def _check_schedule(self) -> None:
         self._schedule.check_disks()
@@ -340,16 +429,14 @@ class Snapshotter:
                 return
             store = self._scratch_store()
         started_at = self._node.runtime.now()
-        self._is_persisting = True
-        try:
+        with self._persisting():
             meta = write_snapshot(
                 store,
                 captured,
                 self._node.transport,
                 self._node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index)),
+                self._before_write,
             )
-        finally:
-            self._is_persisting = False
         self._node.problems.set_problem("snapshot", None)
         if store is not self._store:
             self._finisher(meta, lambda: store.open(meta.id)[1])()
@@ -367,6 +454,24 @@ class Snapshotter:
             self._node.inbox.put(SnapshotTaken(meta, finish))
         else:
             finish()
+
+    @contextmanager
+    def _persisting(self) -> Iterator[None]:
+        self._persist_steps += 1
+        self._is_persisting = True
+        try:
+            yield
+        finally:
+            self._is_persisting = False
+
+    def _before_write(self, size: int) -> None:
+        self._persist_steps += 1
+        if self._node.fsm.is_interrupted:
+            raise self._node.shut_down_error()
+
+    def _persist(self, state: FSMSnapshot | bytes, sink: SnapshotSink) -> int:
+        with self._persisting():
+            return persist(state, sink, self._before_write)
 
     def _finisher(
         self, meta: SnapshotMeta, opener: Callable[[], BinaryIO] | None = None

@@ -13,7 +13,7 @@ from ...errors import EnqueueTimeoutError, RaftError, RaftShutdownError, Snapsho
 from ...fsm import FSMSnapshot
 from ...futures import RaftFuture
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
-from ..apply.persist import cancel, copy_all, persist
+from ..apply.persist import cancel, copy_all
 from ..apply.staged_restore import StagedRestore, StagedSnapshot
 from ..services import NodeServices
 from ..state.events import LeaderQuery, RestorePosition, RestoreReceived, RestoreRequested, RestoreWritten
@@ -58,6 +58,7 @@ class UserRestoreWriter:
         post_result: Callable[[Any], None],
         wait: Callable[[], Any],
         is_stopping: Callable[[], bool],
+        persist: Callable[[FSMSnapshot | bytes, SnapshotSink], int],
     ) -> None:
         """Initialize the writer.
 
@@ -66,12 +67,14 @@ class UserRestoreWriter:
             wait: Returns the next result. Raises the result if it is a ``RaftError``, and raises if the
                 server stops.
             is_stopping: Returns whether the server is stopping.
+            persist: Writes a captured state to a sink, and returns its size.
         """
         self._node = node
         self._store = store
         self._post_result = post_result
         self._wait = wait
         self._is_stopping = is_stopping
+        self._persist = persist
         self.is_reading = False  # whether the user's reader is running, which may never return
 
     def restore(self, event: UserRestoreRequest) -> None:
@@ -191,7 +194,7 @@ class UserRestoreWriter:
             if self._is_stopping():
                 raise
             current = replace(position, index=self._node.fsm.applied_index)
-            rollback_sink = restore.reject(lambda: self._create_sink(current))
+            rollback_sink = restore.reject(lambda: self._create_sink(current), self._persist)
             try:
                 self._wait()
             except RaftShutdownError:
@@ -214,7 +217,7 @@ class UserRestoreWriter:
         sink = None
         try:
             sink = self._create_sink(position)
-            size = persist(state, sink)
+            size = self._persist(state, sink)
             sink.lineage = position.lineage
             sink.flush()
         except BaseException as error:  # includes SystemExit, because persist() runs user code

@@ -260,18 +260,15 @@ class TimingChecker:
     def _check_compaction(self, server: SimServer) -> None:
         """Check that compaction keeps progressing while a snapshot, local or received, covers old entries."""
         first, snapshot = server.disk.first_index, server.raft._state.log.snapshot.index
-        # A leader with an on-disk state keeps the entries that a peer needs after a snapshot.
-        is_held_back = server.disk.state is not None and any(
+        # A leader keeps the entries that a peer needs after a snapshot.
+        is_held_back = any(
             peer.acked_index < server.raft.commit_index for peer in list(server.sessions.values())
         )
         if not first or is_held_back or first > snapshot - self._cluster.config.trailing_logs:
             self._uncompacted.pop(server.id, None)
             return
-        timeout = _COMPACTION_TIMEOUT
-        if (
-            server.disk.state is not None
-        ):  # It polls for the peer, and its last check may have come too early.
-            timeout += 2 * self._cluster.config.heartbeat_timeout / _SLOWEST_CLOCK
+        # It polls for the peer, and its last check may have come too early.
+        timeout = _COMPACTION_TIMEOUT + 2 * self._cluster.config.heartbeat_timeout / _SLOWEST_CLOCK
         previous_first, since = self._uncompacted.get(server.id, (0, None))
         if previous_first != first or since is None:
             self._uncompacted[server.id] = first, self.instant(server.id)

@@ -32,7 +32,8 @@ from pyraft import (
     Suffrage,
 )
 from pyraft.configuration import encode_configuration
-from pyraft.core.apply.disk_fsm import DiskFsm, stoppable
+from pyraft.core.apply.disk_fsm import DiskFsm
+from pyraft.core.apply.stoppable import stoppable
 from pyraft.core.state.checkpoint import load_checkpoint
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore

@@ -1,0 +1,56 @@
+"""The source of a restore, through which a shutdown can interrupt it."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterator
+from typing import Any, BinaryIO, cast
+
+from ...errors import RaftShutdownError
+
+
+def stoppable(source: BinaryIO, is_stopping: Callable[[], bool]) -> BinaryIO:
+    """Return a reader of ``source`` that raises RaftShutdownError once ``is_stopping`` returns True.
+
+    A restore may take minutes. Shutdown does not have to wait for it, because the next startup repeats it.
+    """
+    return cast(BinaryIO, _StoppableReader(source, is_stopping))
+
+
+class _StoppableReader(io.BufferedIOBase):
+    """A reader that offers what its source does, because ``restore`` receives the source itself at startup."""
+
+    def __init__(self, source: BinaryIO, is_stopping: Callable[[], bool]) -> None:
+        self._source = source
+        # Closures are faster than methods here, and a restore may read millions of times.
+        for name in ("read", "readline", "readinto"):
+            if hasattr(source, name):
+                setattr(self, name, _checked(getattr(source, name), is_stopping))
+        for name in ("seekable", "seek", "tell", "fileno"):  # the base class hides these from __getattr__
+            if hasattr(source, name):
+                setattr(self, name, getattr(source, name))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._source, name)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.readline, b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def read1(self, size: int = -1) -> bytes:
+        return self.read(io.DEFAULT_BUFFER_SIZE if size < 0 else size)
+
+    def close(self) -> None:
+        super().close()
+        self._source.close()
+
+
+def _checked(read: Callable[[Any], Any], is_stopping: Callable[[], bool]) -> Callable[[Any], Any]:
+    def checked(size: Any = None) -> Any:
+        if is_stopping():
+            raise RaftShutdownError()
+        return read(-1 if size is None else size)
+
+    return checked
