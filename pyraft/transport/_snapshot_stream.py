@@ -62,7 +62,8 @@ class SnapshotSender:
         self._runtime = runtime
         self._request = request
         self._source = source
-        self._timeout = timeout
+        self._timeout = self.credit_timeout = timeout
+        self.has_stalled = False
         self._is_canceled = is_over
         self.chunk_bytes = chunk_bytes
         self._inbox: Inbox = runtime.inbox(what)
@@ -113,8 +114,9 @@ class SnapshotSender:
         return bytes(chunk)  # Copy, because the source may reuse its buffer.
 
     def _wait_for_credit(self) -> bool:
-        if not self._wait(self._timeout):
-            raise TransportError(f"{self.what}: the peer accepted no data for {self._timeout:g} s")
+        if not self._wait(self.credit_timeout):
+            self.has_stalled = True
+            raise TransportError(f"{self.what}: the peer accepted no data for {self.credit_timeout:g} s")
         return self._outcome is None
 
     def _wait_for_response(self) -> InstallSnapshotResponse:

@@ -68,7 +68,7 @@ from ._grpc.server import (
     drain,
 )
 from ._health import MAX_PROBE_SECONDS
-from ._snapshot_stream import SnapshotSender
+from ._snapshot_stream import RESPONSE_TIMEOUT_FACTOR, SnapshotSender
 from .admin import AdminService
 from .base import AppendPipeline, IncomingRpc, RpcHandler
 from .network import NetworkTransport, StreamLimiter, check_advertised, grpc_authority, grpc_bind, grpc_target
@@ -141,6 +141,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         # and members share a CA, because a client's certificate is then also valid on the member port. The
         # filter does not apply to the admin service.
         self.caller_filter: CallerFilter | None = None
+        self._stalled_uploads: set[str] = set()  # The addresses that took too long to accept a chunk.
         self._admin = AdminService(self._runtime) if admin else None
         self._channel_options = channel_options(max_message_bytes, keepalive)
         with quiet_core():
@@ -282,12 +283,21 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             return is_over()
 
         sender = SnapshotSender(self._runtime, label, request, source, timeout, check_connection_and_canceled)
+        if peer.address in self._stalled_uploads:
+            # gRPC reopens its window only every 2 MiB, so a narrow link looks like a peer that reads nothing.
+            sender.credit_timeout *= RESPONSE_TIMEOUT_FACTOR
         channel = self._acquire(label, connections, Lane.BULK, min(timeout, MAX_PROBE_SECONDS))
         try:
             upload = GrpcUpload(self, connections, channel, first, sender)
         except ValueError as error:
             raise TransportError(f"{label}: {self._close_reason()}") from error
-        return upload.run()
+        try:
+            response = upload.run()
+        finally:
+            if sender.has_stalled:
+                self._stalled_uploads.add(peer.address)
+        self._stalled_uploads.discard(peer.address)
+        return response
 
     def _stop(self, served: bool) -> None:
         if self._admin is not None:

@@ -337,6 +337,14 @@ def test_snapshot_times_out_when_the_receiver_is_frozen(make, child):
     assert "accepted no data for 1.5 s" in str(outcome.get(timeout=20))
 
 
+def test_retry_of_a_stalled_snapshot_waits_longer(make, handler, monkeypatch):
+    client, address = make(), make(handler).local_address
+    monkeypatch.setattr(_snapshot_stream.SnapshotSender, "_wait", lambda self, timeout: False)
+    for seconds in (60, 600, 600):
+        with pytest.raises(TransportError, match=f"accepted no data for {seconds} s"):
+            send(client, address, ENDLESS, Zeros(), timeout=60)
+
+
 def test_snapshot_fails_immediately_when_the_sender_is_killed(make, child, handler):
     server = make(handler)
     process = child(f"send(GrpcTransport('127.0.0.1:0'), {server.local_address!r}, ENDLESS, Zeros())")
