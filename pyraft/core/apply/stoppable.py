@@ -20,6 +20,8 @@ def stoppable(source: BinaryIO, is_stopping: Callable[[], bool]) -> BinaryIO:
 class _StoppableReader(io.BufferedIOBase):
     """A reader that offers what its source does, because ``restore`` receives the source itself at startup."""
 
+    closed = False  # TextIOWrapper reads this for each line, and the inherited property is slow
+
     def __init__(self, source: BinaryIO, is_stopping: Callable[[], bool]) -> None:
         self._source = source
         # Closures are faster than methods here, and a restore may read millions of times.
@@ -34,7 +36,7 @@ class _StoppableReader(io.BufferedIOBase):
         return getattr(self._source, name)
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self.readline, b"")
+        yield from iter(self.readline, b"")  # a generator keeps this reader from being collected and closed
 
     def readable(self) -> bool:
         return True
@@ -43,7 +45,7 @@ class _StoppableReader(io.BufferedIOBase):
         return self.read(io.DEFAULT_BUFFER_SIZE if size < 0 else size)
 
     def close(self) -> None:
-        super().close()
+        self.closed = True
         self._source.close()
 
 

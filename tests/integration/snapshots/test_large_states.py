@@ -54,16 +54,18 @@ def test_leader_keeps_the_log_during_a_transfer_and_compacts_it_afterward(traili
             return create(*arguments)
 
         new.snapshots.create = create_slowly
-        leader.raft.snapshot().result(WAIT_TIMEOUT)
+        sent = leader.raft.snapshot().result(WAIT_TIMEOUT).index
         leader.raft.add_nonvoter("n2", new.address).result(WAIT_TIMEOUT)
         eventually(lambda: transfers, "the transfer begins")
         cluster.write(10)
         index = leader.raft.snapshot().result(WAIT_TIMEOUT).index
         cluster.write(2)
+        first_kept = leader.store.first_index()
         released.set()
 
         eventually(lambda: new.fsm.applied == cluster.acknowledged, "n2 catches up")
         assert len(transfers) == 1
+        assert first_kept <= sent + 1
         eventually(lambda: leader.store.first_index() > index, "the leader compacts its log")
 
 

@@ -17,7 +17,7 @@ DURABLE_STEPS = Suite(
         (
             "on-disk-compaction-without-checkpoint",
             "core/snapshot/checkpointer.py",
-            "        node.state.save_checkpoint(meta)\n",
+            "        self._node.state.save_checkpoint(meta)\n",
             "",
         ),
         (

@@ -7,9 +7,9 @@ from .mutant import Mutant
 MUTANTS = [
     Mutant(
         "overtaken-local-snapshot-recorded",
-        "core/context.py",
-        "        if meta.index > log.snapshot.index:\n",
-        "        if meta.index != log.snapshot.index:\n",
+        "core/snapshot/snapshotter.py",
+        "        if meta.index <= log.snapshot.index:\n",
+        "        if meta.index == log.snapshot.index:\n",
         "a local snapshot may become durable after a newer one from the leader was installed",
     ),
     Mutant(

@@ -37,10 +37,10 @@ MUTANTS = [
     Mutant(
         "snapshot-recorded-before-durable",
         "core/snapshot/snapshotter.py",
-        "        started_at = self._node.runtime.now()\n        self._is_persisting = True\n",
+        "        started_at = self._node.runtime.now()\n        with self._persisting():\n",
         "        self._node.inbox.put(SnapshotTaken(captured, lambda: None))  # type: ignore[arg-type]\n"
         "        started_at = self._node.runtime.now()\n"
-        "        self._is_persisting = True\n",
+        "        with self._persisting():\n",
         "§7: the log may be compacted only after the snapshot has been written",
     ),
     Mutant(
@@ -128,8 +128,8 @@ MUTANTS = [
     Mutant(
         "compaction-uses-previous-snapshot",
         "core/context.py",
-        "            log.snapshot = LogPosition(meta.term, meta.index)\n            self.compact()\n",
-        "            self.compact()\n            log.snapshot = LogPosition(meta.term, meta.index)\n",
+        "        self.snapshots.record_taken(meta)\n        self.compact()\n",
+        "        self.compact()\n        self.snapshots.record_taken(meta)\n",
         "the new snapshot must be recorded before the log is compacted",
     ),
     Mutant(
