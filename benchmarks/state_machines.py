@@ -3,6 +3,8 @@
 Each state is built once and given to three `pyraft serve` processes with default settings as a snapshot. During
 each event, one client per member writes and reads a key every 10 ms. The stall is their slowest call. The memory is
 the most anonymous memory that any member has used during the event, and the CPU time is that of all members.
+
+The state `records` is an application's own state machine, and has a table of its own.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from pyraft.store import commands, extensions
 from pyraft.store.versions import MAX_VERSION, raise_version
 from pyraft.transport import InmemNetwork, InmemTransport
 
+from . import records
 from .members import Member, free_addresses, running, usage
 from .stores import HOME, pyraft_commands
 
@@ -229,18 +232,29 @@ def run(folder: Path, addresses: list[str], name: str, scale: float) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.state_machines", description=__doc__)
-    parser.add_argument("--states", nargs="+", choices=STATES, default=["keys", "queue", "ttl", "expiring"])
+    parser.add_argument(
+        "--states",
+        nargs="+",
+        choices=[*STATES, "records"],
+        default=["records", "keys", "queue", "ttl", "expiring"],
+    )
     parser.add_argument("--scale", type=float, default=1.0, help="factor for the number of keys or items")
     parser.add_argument("--home", type=Path, default=HOME, help="directory for server data")
     arguments = parser.parse_args()
     if not 0 < arguments.scale <= 1:
         parser.error(f"--scale must be above 0 and at most 1, got {arguments.scale}")
     arguments.home.mkdir(parents=True, exist_ok=True)
+    if "records" in arguments.states:
+        with tempfile.TemporaryDirectory(dir=arguments.home) as folder:
+            records.run(Path(folder).resolve(), free_addresses(3), arguments.scale)
+        print()
+    if not (names := [name for name in arguments.states if name in STATES]):
+        return 0
     print(
         "| State | Event | Duration | CPU time | Worst stall | Elections | Lost sessions | Failed calls | Memory |"
     )
     print("|---" * 9 + "|", flush=True)
-    for name in arguments.states:
+    for name in names:
         with tempfile.TemporaryDirectory(dir=arguments.home) as folder:
             run(Path(folder).resolve(), free_addresses(6), name, arguments.scale)
     return 0

@@ -7,19 +7,21 @@ import inspect
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
+from hashlib import sha256
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Protocol
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
-from .errors import ConfigError
+from .errors import ConfigError, SnapshotFailedError
 from .runtime.introspection import signature
+from .snapshots.base import SnapshotSink
 
 if TYPE_CHECKING:
     from .configuration import Configuration
     from .log import Log
-    from .snapshots.base import SnapshotSink
 
 _SERVER_ERRNOS = frozenset(
     {
@@ -34,7 +36,13 @@ _SERVER_ERRNOS = frozenset(
 )
 
 Digest = bytes | Callable[[], bytes]
-"""The result of a state machine's ``digest()``: the hash, or a function that computes it later."""
+"""The result of a state machine's ``digest()``: the hash, or a function that computes it later.
+
+The method may also return an ``FSMSnapshot``.
+"""
+
+on_digest_write: ContextVar[Callable[[int], None]] = ContextVar("on_digest_write", default=lambda size: None)
+"""Receives the size of each write of a streamed digest. Wrappers compute a digest without passing arguments on."""
 
 _NOT_A_DIGEST = re.compile(r"(None|bool|int|float|str|list|dict|tuple|set)\b")
 """The return annotations that show a method named ``digest`` to have another purpose."""
@@ -61,6 +69,9 @@ class FSM(ABC):
     that computes those bytes later, on another thread, from a copy of the state. Equal states must have equal
     digests on every server, whether or not they were restored from a snapshot. A ``digest`` that is not a
     method, needs arguments, or is annotated to return a type such as ``str`` or ``None`` is ignored.
+
+    For a large state, return an ``FSMSnapshot``, which gives way to commands while it is written. The digest is
+    then the SHA-256 of the bytes that its ``persist`` writes.
 
     A returned function must hash the state as of the ``digest`` call, and the digest must change when the state
     does. The instance is created on another thread than the one that uses it, and must share no mutable state
@@ -321,13 +332,15 @@ class Capabilities:
         method, name = self.find_digest(), type(self.fsm).__name__
         if method is None:
             raise ConfigError(f"{name} has no digest() method. Define one that returns a hash of the state")
-        captured = method()
+        captured: object = method()
+        if isinstance(captured, FSMSnapshot) and not callable(captured):
+            return _streamed_digest(captured)
 
         def compute() -> bytes:
             digest: object = captured() if callable(captured) else captured
             if not isinstance(digest, bytes):
                 raise ConfigError(
-                    f"{name}.digest() must return bytes, or a function that returns bytes, got "
+                    f"{name}.digest() must return bytes, an FSMSnapshot, or a function that returns bytes, got "
                     f"{type(digest).__name__}"
                 )
             return digest
@@ -464,7 +477,11 @@ class FSMSnapshot(ABC):
         """Write the captured state to ``sink``.
 
         This method is called once, on the ``pyraft-<id>-snap`` thread. Write at least one byte even if the
-        state is empty: an empty snapshot is rejected because it usually indicates a missing write.
+        state is empty: an empty snapshot is rejected because it usually indicates a missing write. If ``digest``
+        returned the object, the method runs on a ``pyraft-<id>-digest`` thread instead.
+
+        Write small pieces, such as one record at a time. Commands go first between two writes, whereas one long
+        call such as ``json.dumps`` holds the GIL and can cause an election.
 
         Write the state as of the ``snapshot`` call, without the effects of later commands, and do not change
         the live state. The sink is not a file: pass bytes to its ``write``, and optionally call ``close``. To
@@ -476,6 +493,47 @@ class FSMSnapshot(ABC):
 
         It must not change the live state.
         """
+
+
+class _HashingSink(SnapshotSink):
+    """A sink that keeps only the SHA-256 of its data."""
+
+    id = "digest"
+
+    def __init__(self) -> None:
+        self.hash = sha256()
+        self.is_canceled = self._is_closed = False
+        self._on_write = on_digest_write.get()
+
+    def write(self, data: bytes) -> int:
+        size = len(data) if type(data) is bytes else memoryview(data).nbytes
+        self.hash.update(data)
+        self._on_write(size)
+        return size
+
+    def close(self) -> None:
+        self._is_closed = True
+
+    def cancel(self) -> None:
+        self.is_canceled |= not self._is_closed
+
+
+def _streamed_digest(captured: FSMSnapshot) -> Callable[[], bytes]:
+    """Return a function that hashes and releases ``captured``. Discarding the function releases it too."""
+
+    @cache
+    def compute() -> bytes:
+        sink = _HashingSink()
+        try:
+            captured.persist(sink)
+        finally:
+            release()
+        if sink.is_canceled:  # The hash of a part would be reported as a divergence.
+            raise SnapshotFailedError("the FSMSnapshot that digest() returned has canceled its sink")
+        return sink.hash.digest()
+
+    release = finalize(compute, captured.release)
+    return compute
 
 
 class SnapshotStream(NamedTuple):

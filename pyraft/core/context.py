@@ -78,6 +78,7 @@ class NodeContext(NodeServices):
             notifier=notifier,
         )
         self.proposals = proposals
+        self.command_queues.append(proposals.__len__)
         self.forwarded_requests: dict[int, CommandsForwarded] = {}  # See leader/forwarded.py.
         self.spawn = spawn
         self.rng: random.Random = runtime.random(f"election:{config.local_id}")

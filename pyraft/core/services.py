@@ -20,7 +20,7 @@ from ..transport.base import OtherClusterError, Transport, ask_peer
 from .apply.fsm_runner import FsmRunner
 from .notifier import Notifier
 from .state.divergences import Divergences
-from .state.node_state import NodeState
+from .state.node_state import NodeState, RaftState
 from .state.problems import Problems
 
 
@@ -54,10 +54,20 @@ class NodeServices:
         self.failure: NodeFailedError | None = None  # The fatal error that stopped the server, if any.
         # The main thread calls these when a leader becomes known, so they must not block.
         self.on_new_leader: list[Callable[[], None]] = []
+        # Each returns the number of commands in one of the queues before the log, and must not block.
+        self.command_queues: list[Callable[[], int]] = []
         self.divergences = Divergences(runtime, state, self._on_divergence)
 
     def _on_divergence(self, divergence: Divergence) -> None:
         self.log.error("%s", divergence)
+
+    def has_commands(self) -> bool:
+        """Return whether a command is waiting for this server. Any thread may call this, and the result is a hint."""
+        state = self.state
+        # A follower's uncommitted entries wait only for the leader.
+        last = state.log.last.index if state.role is RaftState.LEADER else state.commit_index
+        is_writing = self.metrics.log_write_began_at is not None
+        return self.fsm.applied_index < last or is_writing or any(count() for count in self.command_queues)
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         """Send ``request`` to ``peer`` in this cluster, and wait up to ``timeout`` seconds for the response.

@@ -32,6 +32,7 @@ from ..errors import (
     UnsupportedProtocolError,
     VerificationFailedError,
 )
+from ..fsm import on_digest_write
 from ..futures import IndexFuture, RaftFuture
 from ..log import Log, LogType
 from ..runtime.executor import DaemonExecutor
@@ -39,6 +40,7 @@ from ..status import Divergence, RaftState, Verification
 from .app_rpc import OlderMemberError
 from .channel import Channel, Message
 from .context import NodeContext
+from .snapshot.pacing import DigestPacer
 
 _MARKER = b"pyraft verify "
 _MAX_CONCURRENT = 8
@@ -54,13 +56,15 @@ class _Expected:
     """A member's part in one verification.
 
     Attributes:
+        due_at: When the leader stops waiting for the digest.
         is_wanted: Whether to compute a digest at the marker.
         reached: Resolves to the marker's index when the FSM thread gets there.
         response: Resolves to the response that carries the digest, or the reason why there is none.
     """
 
-    def __init__(self, node: NodeContext, expires_at: float) -> None:
-        self.expires_at = expires_at
+    def __init__(self, node: NodeContext, now: float, seconds: float) -> None:
+        self.due_at = now + seconds - min(seconds / 4, _STEP_SECONDS)
+        self.expires_at = now + seconds + _STEP_SECONDS
         self.is_wanted = False
         self.reached: RaftFuture[int] = RaftFuture(node.runtime)
         self.response: RaftFuture[Message] = RaftFuture(node.runtime)
@@ -104,6 +108,7 @@ class Verifier:
         self._started = 0
         self._expected: dict[str, _Expected] = {}
         self._hashing = 0
+        self._streamed_bytes = 0  # The size of the latest digest's input, if it was streamed.
         self._is_stopped = False
         self._verdict_index = 0
         self._agreed_index = 0  # The latest index at which this process's state equaled that of the others.
@@ -324,7 +329,7 @@ class Verifier:
 
     def _expect(self, token: str, seconds: float) -> _Expected:
         now = self._runtime.now()
-        new = _Expected(self._node, now + seconds + _STEP_SECONDS)
+        new = _Expected(self._node, now, seconds)
         with self._lock:
             self._expected = {key: old for key, old in self._expected.items() if old.expires_at > now}
             expected = self._expected.setdefault(token, new)
@@ -371,8 +376,17 @@ class Verifier:
             self._finish_hash(expected, self._digest_failure(error))
 
     def _hash(self, expected: _Expected, compute: Callable[[], bytes], schema: str) -> None:
+        pacer = DigestPacer(self._node, expected.due_at - self._runtime.measured(), self._streamed_bytes)
+
+        def on_write(size: int) -> None:
+            if self._is_stopped:
+                raise self._node.shut_down_error()
+            pacer.on_write(size)
+
+        on_digest_write.set(on_write)
         try:
             digest = compute()
+            self._streamed_bytes = pacer.size
             response: Message = {"digest": _encode_digest(digest), "schema": schema}
             if (inner := getattr(digest, "without_sessions", None)) is not None:
                 response["without_sessions"] = _encode_digest(inner)

@@ -85,6 +85,7 @@ class Forwarder(ABC, Generic[P]):
         self._lock = node.runtime.lock()  # Guards the following group.
         self._arrived: list[P] = []
         self._submitted = self._count = self._bytes = 0
+        node.command_queues.append(lambda: self._count)
 
         self._waiting: deque[P] = deque()
         self._in_flight: dict[Batch[P], None] = {}

@@ -2,6 +2,7 @@
 
 import pytest
 
+from benchmarks import records
 from benchmarks.processes import HAS_PROC
 from benchmarks.state_machines import STATES, build, run
 from tests.support.ports import free_addresses
@@ -21,3 +22,11 @@ def test_a_tiny_run_reports_each_event(tmp_path, capsys):
 
     events = [line.split(" | ")[1] for line in capsys.readouterr().out.splitlines()]
     assert events == list(STATES["keys"].events)
+
+
+@pytest.mark.slow
+def test_a_tiny_run_of_records_reports_each_event(tmp_path, capsys):
+    records.run(tmp_path, free_addresses(3), 0.0001)
+
+    rows = [line.split(" | ") for line in capsys.readouterr().out.splitlines()[2:]]
+    assert [row[1] for row in rows if row[2].endswith(" s")] == list(records.EVENTS)
