@@ -1,6 +1,7 @@
 """Settings for all tests."""
 
 import gc
+import logging
 import signal
 
 import pytest
@@ -15,6 +16,9 @@ collect_ignore = ["adapters"]
 # A shell's background job ignores SIGINT, and its children inherit that. Restore the default handler for the
 # Ctrl-C tests and their subprocesses.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# These warnings depend on the machine's load, so they would fail the tests that expect a quiet log.
+logging.getLogger("pyraft.pauses").setLevel(logging.ERROR)
 
 # Disable deadlines, because an example's duration depends on machine load. Derandomize so that results are
 # reproducible; soak runs use fresh seeds (pytest --hypothesis-profile=fresh).

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,11 @@ PROJECT = Path(__file__).parents[2]
 
 def environment(**more):
     return {**os.environ, "PYTHONPATH": str(PROJECT), **more}
+
+
+def without_pauses(stderr: str) -> str:
+    """Remove the warnings of ``pyraft.pauses``, which any server may log on a loaded machine."""
+    return re.sub(r"(?m)^.*\btimers (were \S+ s|have been) late\b.*\n?", "", stderr)
 
 
 def run_python(program: str) -> str:

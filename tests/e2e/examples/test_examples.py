@@ -21,7 +21,7 @@ import pytest
 from pyraft import Entry, Log, LogType
 from tests.support.clusters import STABLE_TIMEOUT, eventually
 from tests.support.ports import free_base
-from tests.support.project import PROJECT
+from tests.support.project import PROJECT, without_pauses
 
 COUNTER = PROJECT / "examples" / "counter.py"
 LIFE = PROJECT / "examples" / "life_of_a_cluster.py"
@@ -71,7 +71,7 @@ def test_counter_survives_leader_partition(tmp_path):
     assert seven == "counter: 7"
     assert isolated_write.endswith("LeadershipLostError")
     assert everywhere == "all servers: {'n1': 7, 'n2': 7, 'n3': 7}"
-    assert process.stderr == ""
+    assert without_pauses(process.stderr) == ""
 
 
 # life_of_a_cluster.py
@@ -96,7 +96,7 @@ def test_cluster_lifecycle_with_snapshot_membership_changes_and_transfer(tmp_pat
     assert count == "number of names after the next write: 4"
     assert n3_read == "read from the follower n3: Ada Bo Cy Di"
     assert left == "members after removing n1: n2 n3"
-    assert process.stderr == ""
+    assert without_pauses(process.stderr) == ""
 
 
 # key_value_server.py

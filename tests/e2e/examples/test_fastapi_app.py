@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_base
-from tests.support.project import PROJECT
+from tests.support.project import PROJECT, without_pauses
 
 NAMES = ("n1", "n2", "n3")
 
@@ -72,7 +72,7 @@ def test_visit_counts_are_shared_by_all_instances(tmp_path):
             process.terminate()
         exits = [(process.communicate(timeout=WAIT_TIMEOUT)[1], process.returncode) for process in processes]
     assert [code in (0, -signal.SIGTERM) for _, code in exits] == [True] * 3, exits
-    assert [stderr for stderr, _ in exits[1:]] == [
+    assert [without_pauses(stderr) for stderr, _ in exits[1:]] == [
         "",
         "",
     ]  # on n1, uvicorn logs that it canceled the watch

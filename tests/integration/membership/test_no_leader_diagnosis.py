@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, eventually, shorten_timers
 from tests.support.ports import free_addresses
+from tests.support.project import without_pauses
 
 
 def diagnosis(member):
@@ -146,7 +147,7 @@ def run(tmp_path, program, addresses):
 def test_unreachable_peers_are_printed_without_logging_configuration(tmp_path):
     addresses = free_addresses(3)
     with run(tmp_path, "with server('n1', home, members): sys.stdin.read()", addresses) as program:
-        line = program.stderr.readline()
+        line = next(filter(without_pauses, program.stderr))
         program.communicate("")
 
     assert line.startswith("no leader for")
@@ -169,7 +170,7 @@ def test_normal_start_and_stop_prints_nothing(tmp_path):
         printed = program.communicate()[1]
 
     assert program.returncode == 0
-    assert printed == ""
+    assert without_pauses(printed) == ""
 
 
 def test_peer_response_cannot_inject_log_lines():

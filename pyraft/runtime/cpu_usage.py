@@ -1,0 +1,136 @@
+"""Measure how late a timer fires, and what the process did meanwhile.
+
+These are real clocks, so only log lines may depend on them. The record of calls belongs to the whole process,
+as the GIL does: one server's state machine delays the other servers too.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from .threads import Signal, in_thread_task
+
+_T = TypeVar("_T")
+
+_SECONDS_PER_THREAD = 0.001
+"""The interval between routine readings of all threads' clocks, per thread. This keeps their cost constant."""
+
+
+def thread_cpu(native_id: int | None) -> float | None:
+    """Return a thread's CPU seconds, or None if it is not running or the platform is not Linux."""
+    if sys.platform != "linux" or native_id is None:
+        return None
+    try:
+        # This is the kernel's MAKE_THREAD_CPUCLOCK(id, CPUCLOCK_SCHED). pthread_getcpuclockid() returns the same
+        # value, but can crash the process if the thread has exited.
+        return time.clock_gettime(~native_id << 3 | 6)
+    except OSError:
+        return None
+
+
+@dataclass(eq=False)
+class Call:
+    """One call of a state machine's method. Only the calling thread changes it."""
+
+    method: str
+    thread: str
+    began_at: float
+    ended_at: float | None = None
+    native_id: int | None = None
+    cpu_at_start: float = 0.0
+    cpu_at_end: float | None = None
+
+    def cpu(self) -> float:
+        """Return the CPU seconds that the call has used so far, or 0 if that is unknown."""
+        clock = self.cpu_at_end or thread_cpu(self.native_id)
+        return 0.0 if clock is None else clock - self.cpu_at_start
+
+
+_running: set[Call] = set()
+_ended: deque[Call] = deque(maxlen=32)
+
+
+def timed_call(method: str, function: Callable[..., _T], *args: Any) -> _T:
+    """Return ``function(*args)``, and record the call so that a warning about a pause can name ``method``."""
+    if not in_thread_task():  # A simulated task must not read real clocks.
+        return function(*args)
+    thread = threading.current_thread()
+    call = Call(method, thread.name, time.monotonic(), None, thread.native_id, time.thread_time())
+    _running.add(call)
+    try:
+        return function(*args)
+    finally:
+        call.cpu_at_end, call.ended_at = time.thread_time(), time.monotonic()
+        _ended.append(call)  # First, so that a reader finds the call in at least one place.
+        _running.discard(call)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The measurements of one timed wait, in seconds.
+
+    Attributes:
+        late: The time from the timeout until the thread ran. A pause may have begun up to ``timeout`` earlier.
+        cpu: The CPU time of the whole process.
+        has_collected: Whether a full garbage collection ran.
+        calls: The CPU time of each call, during this wait only.
+        threads: The name and CPU time of each thread, or nothing if their clocks were not read.
+        threads_period: The time that ``threads`` covers, which may include earlier waits.
+    """
+
+    began_at: float
+    timeout: float
+    late: float
+    cpu: float
+    has_collected: bool = False
+    calls: dict[Call, float] = field(default_factory=dict)
+    threads: list[tuple[str, float]] = field(default_factory=list)
+    threads_period: float = 0.0
+
+    @property
+    def ended_at(self) -> float:
+        return self.began_at + self.timeout + self.late
+
+
+class Sampler:
+    """The source of one thread's samples."""
+
+    def __init__(self) -> None:
+        self._clocks, self._read_at = _thread_clocks(), time.monotonic()
+
+    def wait(self, signal: Signal, timeout: float) -> Sample:
+        """Wait up to ``timeout`` seconds for ``signal``, and return the measurements."""
+        before = {call: call.cpu() for call in _running.copy()}
+        collections, cpu, began_at = _full_collections(), time.process_time(), time.monotonic()
+        signal.wait(timeout)
+        now, cpu = time.monotonic(), time.process_time() - cpu
+        has_collected = _full_collections() > collections
+        late = max(now - began_at - timeout, 0.0)
+        calls = {
+            call: call.cpu() - before.get(call, 0.0)
+            for call in (*_running.copy(), *_ended.copy())
+            if call.ended_at is None or call.ended_at > began_at
+        }
+        threads, period = [], now - self._read_at
+        if late > timeout or period >= len(self._clocks) * _SECONDS_PER_THREAD:
+            clocks = _thread_clocks()
+            threads = [(thread.name, used - self._clocks.get(thread, 0.0)) for thread, used in clocks.items()]
+            self._clocks, self._read_at = clocks, now
+        return Sample(began_at, timeout, late, cpu, has_collected, calls, threads, period)
+
+
+def _thread_clocks() -> dict[threading.Thread, float]:
+    return {
+        thread: used for thread in threading.enumerate() if (used := thread_cpu(thread.native_id)) is not None
+    }
+
+
+def _full_collections() -> int:
+    return int(gc.get_stats()[-1]["collections"])
