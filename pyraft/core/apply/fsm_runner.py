@@ -32,6 +32,7 @@ from ...fsm import FSM, BatchingFSM, FSMSnapshot, capabilities_of
 from ...futures import RaftFuture
 from ...log import COMMAND, Log, LogType
 from ...metrics import Metrics
+from ...runtime.cpu_usage import timed_call
 from ...runtime.threads import Inbox, Runtime
 from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
@@ -814,7 +815,7 @@ class FsmRunner:
         self.calling = "snapshot"
         started_at = self._runtime.measured()
         try:
-            state = self._fsm.snapshot() if event.with_state else b""
+            state = timed_call("FSM.snapshot", self._fsm.snapshot) if event.with_state else b""
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
                 f"FSM.snapshot failed at entry {self.applied_index} with {raised!r}. The server keeps "
@@ -870,7 +871,7 @@ class FsmRunner:
         try:
             with source:
                 check_needs_no_sessions(self.capabilities, source)
-                self._fsm.restore(source)
+                timed_call("FSM.restore", self._fsm.restore, source)
                 if is_on_disk and not read_to_end(source):
                     open_state(event).close()  # the store verifies it now
         except NodeFailedError:

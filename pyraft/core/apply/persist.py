@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from ...errors import RaftError, SnapshotFailedError, StorageError
 from ...fsm import FSMSnapshot
+from ...runtime.cpu_usage import timed_call
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ...transport.base import Transport
 
@@ -162,7 +163,7 @@ def persist(
     if isinstance(state, bytes):
         return counting.write(state)
     try:
-        state.persist(counting)
+        timed_call("FSMSnapshot.persist", state.persist, counting)
     except Exception:
         if counting.error is None:
             raise

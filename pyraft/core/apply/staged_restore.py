@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 
 from ...errors import FSMFailedError, RaftError, SnapshotFailedError, UnsupportedProtocolError
 from ...fsm import FSM, Capabilities, FSMSnapshot, UpdateNeededError
+from ...runtime.cpu_usage import timed_call
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from .disk_fsm import read_to_end
@@ -76,7 +77,7 @@ class StagedRestore:
 
     def _capture_previous(self, fsm: FSM) -> None:
         try:
-            previous = fsm.snapshot()
+            previous = timed_call("FSM.snapshot", fsm.snapshot)
             if isinstance(previous, FSMSnapshot | bytes):
                 self._previous = previous
             else:
@@ -95,9 +96,12 @@ class StagedRestore:
         try:
             with stoppable(self._staged.read_back(), is_stopping) as source:
                 if rewriter is None:
-                    capabilities.fsm.restore(source)
-                elif (rewriter.restore_partial if self._is_partial else rewriter.restore_backup)(
-                    source, self.meta.index
+                    timed_call("FSM.restore", capabilities.fsm.restore, source)
+                elif timed_call(
+                    "FSM.restore",
+                    rewriter.restore_partial if self._is_partial else rewriter.restore_backup,
+                    source,
+                    self.meta.index,
                 ):
                     self.rewritten = rewriter.rewritten_backup(self._staged.read_back)
                     if not isinstance(self.rewritten, FSMSnapshot | bytes):
@@ -132,7 +136,7 @@ class StagedRestore:
             if self._open_previous is None:
                 raise SnapshotFailedError(self._rollback_error or "failed to write the previous state")
             with stoppable(self._open_previous(), is_stopping) as source:
-                fsm.restore(source)
+                timed_call("FSM.restore", fsm.restore, source)
         except BaseException as raised:
             if is_stopping():
                 return

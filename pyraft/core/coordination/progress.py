@@ -14,6 +14,7 @@ from pathlib import Path
 
 from ..context import NodeContext
 from ..rules.timing import MAX_TIME_AHEAD
+from .pauses import PauseMonitor
 
 _INTERVAL = 1.0  # seconds
 _STALL_SAMPLES = 10
@@ -52,7 +53,8 @@ class ProgressMonitor:
     def run(self, fsm_stack: Callable[[], str], snapshot_stack: Callable[[], str]) -> None:
         """Take samples until the server stops. The arguments return the stack traces of those threads."""
         reported = 0
-        while not self._stopping.wait(_INTERVAL):
+        pauses = PauseMonitor(self._node, self._stopping)
+        while not pauses.wait(_INTERVAL):
             self._node.is_periodic_work_due = True
             self._sample_fsm(fsm_stack)
             self._sample_persist(snapshot_stack)

@@ -74,7 +74,7 @@ MUTANTS = [
     Mutant(
         "installed-snapshot-not-restored",
         "core/apply/fsm_runner.py",
-        "                self._fsm.restore(source)\n",
+        '                timed_call("FSM.restore", self._fsm.restore, source)\n',
         "                source.read()\n",
         "Figure 13, step 8: the state machine is reset from the snapshot's contents",
     ),
