@@ -127,7 +127,8 @@ class FSM(ABC):
 
         Discard all previous state, including caches. The state machine must then behave like the one that
         took the snapshot. ``source.read(size)`` may return fewer bytes than requested, so call ``read()``
-        without a size, or in a loop. Raise an exception rather than succeed with partial data.
+        without a size, or in a loop. Raise an exception rather than succeed with partial data. During a
+        shutdown, reading may raise RaftShutdownError; let it propagate.
         """
 
     def is_fatal(self, error: Exception) -> bool:
@@ -152,7 +153,8 @@ class BatchingFSM(FSM):
         returns the wrong number of results, the server stops with FSMFailedError.
 
         The rules of ``FSM.apply`` hold for each entry. Batches differ between servers, so the results and the
-        state must not depend on how the entries are divided.
+        state must not depend on how the entries are divided. A batch has at most ``Config.max_append_entries``
+        entries, also during a replay.
         """
 
     def apply(self, log: Log) -> Any:
@@ -485,7 +487,8 @@ class FSMSnapshot(ABC):
 
         Write the state as of the ``snapshot`` call, without the effects of later commands, and do not change
         the live state. The sink is not a file: pass bytes to its ``write``, and optionally call ``close``. To
-        give up, raise an exception instead of only canceling the sink.
+        give up, raise an exception instead of only canceling the sink. During a shutdown, ``write`` may raise
+        RaftShutdownError; let it propagate.
         """
 
     def release(self) -> None:  # noqa: B027  (optional to override)

@@ -17,6 +17,8 @@ _HANDOFF_SECONDS = 0.00002
 _MAX_EARNED_SECONDS = 0.005
 """The most rest that one write earns. After longer work, the interpreter has switched threads anyway."""
 _MAX_CREDIT_SECONDS = 0.02
+_BULK_BYTES = 256 * 1024
+"""Writes of this size are too far apart for a rest to help, or copy data without the GIL."""
 _IDLE_SECONDS = 0.5
 """The time after a command during which another is expected. One that has just arrived is not visible yet."""
 _STUCK_SECONDS = 0.1
@@ -42,13 +44,15 @@ class Pacer:
         self._position = node.fsm.position
         self._credit = 0.0
 
-    def give_way(self) -> None:
-        """Rest if commands would gain from it. The sink calls this for each write."""
+    def give_way(self, size: int) -> None:
+        """Rest if commands would gain from it. The sink calls this with the size of each write."""
         now = self._clock()
         worked = now - self._resumed_at
         if worked < _SLICE_SECONDS:
             return
         self._resumed_at = now
+        if size >= _BULK_BYTES:
+            return
         self._credit = min(self._credit + min(worked, _MAX_EARNED_SECONDS), _MAX_CREDIT_SECONDS)
         if self._are_commands_moving(now) and self._credit > 0 and self._may_rest():
             sleep = self._node.runtime.signal().wait
@@ -87,7 +91,7 @@ class DigestPacer:
 
     def on_write(self, size: int) -> None:
         self.size += size
-        self._pacer.give_way()
+        self._pacer.give_way(size)
 
     def _has_time(self) -> bool:
         elapsed, rested = self._clock() - self._started_at, self._pacer.rested

@@ -33,6 +33,7 @@ from ..apply.persist import persist, release, write_snapshot
 from ..rules.election import LogPosition
 from ..services import NodeServices
 from ..state.events import CompactionPending, RestoreFailed, SnapshotTaken
+from .pacing import Pacer
 from .received import ReceivedSnapshots
 from .retention import LogRetention
 from .schedule import SnapshotSchedule
@@ -459,6 +460,8 @@ class Snapshotter:
     def _persisting(self) -> Iterator[None]:
         self._persist_steps += 1
         self._is_persisting = True
+        fsm = self._node.fsm
+        self._pacer = Pacer(self._node, lambda: not (self._stop_requested or fsm.stops_at_capture))
         try:
             yield
         finally:
@@ -468,6 +471,7 @@ class Snapshotter:
         self._persist_steps += 1
         if self._node.fsm.is_interrupted:
             raise self._node.shut_down_error()
+        self._pacer.give_way(size)
 
     def _persist(self, state: FSMSnapshot | bytes, sink: SnapshotSink) -> int:
         with self._persisting():

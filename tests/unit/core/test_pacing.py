@@ -30,7 +30,7 @@ class Server:
         started_at = self.time
         for _ in range(round(work / WRITE_SECONDS)):
             self.time += WRITE_SECONDS
-            on_write()
+            on_write(1)
         return self.time - started_at
 
 
@@ -65,11 +65,11 @@ def test_commands_are_ignored_while_they_make_no_progress():
 def test_a_digest_meets_its_timeout(seconds, expected_size):
     server = Server()
     pacer = DigestPacer(server, seconds, expected_size)
-    assert server.stream(lambda: pacer.on_write(1)) < seconds
+    assert server.stream(pacer.on_write) < seconds
 
 
 @pytest.mark.parametrize(("seconds", "expected_size"), [(6.0, 20_000), (30.0, 0)])
 def test_a_digest_with_time_to_spare_gives_way_throughout(seconds, expected_size):
     server = Server()
     pacer = DigestPacer(server, seconds, expected_size)
-    assert server.stream(lambda: pacer.on_write(1)) > 3.9
+    assert server.stream(pacer.on_write) > 3.9

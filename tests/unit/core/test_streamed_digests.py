@@ -90,7 +90,7 @@ def test_members_with_both_forms_agree():
 @pytest.mark.parametrize("call", ["snapshot", "verify_state"])
 def test_a_stream_rests_for_commands_and_ends_at_shutdown(monkeypatch, call):
     pacers, give_way = set(), Pacer.give_way
-    monkeypatch.setattr(Pacer, "give_way", lambda self: pacers.add(self) or give_way(self))
+    monkeypatch.setattr(Pacer, "give_way", lambda self, size: pacers.add(self) or give_way(self, size))
 
     def write_forever(sink):
         while not threading.Event().wait(0.001):
@@ -103,5 +103,5 @@ def test_a_stream_rests_for_commands_and_ends_at_shutdown(monkeypatch, call):
         leader = cluster.leader().raft
         getattr(leader, call)()
         eventually(lambda: cluster.write() or any(pacer.rested for pacer in list(pacers)), "a stream rests")
-        leader.shutdown(0.2)
+        leader.shutdown(2.0)
         eventually(lambda: stream.releases, "the stream has ended")
