@@ -23,7 +23,15 @@ from .._addresses import client_address, split_address
 from .._advice import shell_word
 from ..client.http.connection import ClosedWithoutResponseError, LivenessCheck, ResponseStream
 from ..client.http.endpoints import EndpointPool, needs_tls, parse_endpoints
-from ..client.http.retry import AttemptTimeout, RetryPolicy, error_text, is_retryable
+from ..client.http.retry import (
+    CHECK_PATH,
+    AttemptTimeout,
+    RetryPolicy,
+    error_text,
+    is_from_server,
+    is_retryable,
+    path_advice,
+)
 from ..client.http.transport import (
     CONNECT_SECONDS,
     Endpoint,
@@ -110,7 +118,7 @@ class ClusterClient:
             raise ExitError(USAGE, str(error)) from error
         self._resolver = Resolver(self._runtime)
         self._endpoints = EndpointPool(
-            map(str, endpoints), False, self._runtime, in_order=True, resolver=self._resolver
+            endpoints, False, self._runtime, in_order=True, resolver=self._resolver
         )
         self._retry = RetryPolicy(self._endpoints, self._runtime, "cli", fail_fast=True)
         self._timeout: float = options.timeout or DEFAULT_SECONDS
@@ -268,14 +276,18 @@ class ClusterClient:
 
         Raises:
             NotDeliveredError: The server did not respond.
+            StatusError: The API is not at the endpoint's path.
         """
         if endpoint == self._responsive:
             return
         try:
-            self._send(endpoint, HttpRequest("GET", "/v1/health"), self._probe_timeout.start())
+            response = self._send(endpoint, HttpRequest("GET", "/v1/health"), self._probe_timeout.start())
         except TransportError as error:
             self._probe_timeout.record_failure()
             raise NotDeliveredError(_explain(error)) from error
+        # Later, a 404 would pass for a missing key, or leave the outcome of a write unknown.
+        if endpoint.path and (response.status == 404 or (response.status == 200 and _is_html(response))):
+            raise StatusError(HttpResponse(421, {}, f"found no pyraft API. {CHECK_PATH}".encode()))
         self._responsive = endpoint
 
     def _responds(self, endpoint: Endpoint, seconds: float) -> bool:
@@ -308,7 +320,7 @@ class ClusterClient:
             try:
                 if not self._resolver.known(endpoint.host):  # The name may stand for several servers.
                     look_up(self._resolver, endpoint, time.monotonic() + _PROBE_SECONDS)
-                if len(self._endpoints.all) > 1:
+                if len(self._endpoints.all) > 1 or endpoint.path:
                     self._probe(endpoint)
                 # Leave time for a retry: a load balancer may have chosen a server that is paused or cut off.
                 share = 0.5 if can_repeat and attempts == 1 else 1.0
@@ -338,11 +350,12 @@ class ClusterClient:
     def _exit_if_final(
         self, endpoint: Endpoint, path: str, response: HttpResponse, can_repeat: bool = True
     ) -> None:
+        text = error_text(response) + ("" if is_from_server(response) else path_advice(endpoint, response))
         if response.status == 404 and path.startswith(_RESOURCE_PREFIXES):
-            raise ExitError(NEGATIVE, error_text(response))
+            raise ExitError(NEGATIVE, text)
         if self._retry.is_final(endpoint, response, can_repeat=can_repeat):
             source = f"{endpoint}: " if response.is_denial else ""
-            raise RejectedError(exit_code_for(response.status), source + error_text(response))
+            raise RejectedError(exit_code_for(response.status), source + text)
 
     def _check_origin(
         self,
@@ -362,6 +375,7 @@ class ClusterClient:
             raise ExitError(
                 UNKNOWN,
                 f"{endpoint} returned status {response.status}, possibly from a proxy: {error_text(response)}"
+                + path_advice(endpoint, response)
                 + _MAY_BE_APPLIED,
             )
 
@@ -563,6 +577,8 @@ class ClusterClient:
             endpoint = self._retry.endpoint
             request = HttpRequest("GET", path, headers={"last-event-id": cursor} if cursor else {})
             try:
+                if endpoint.path:
+                    self._probe(endpoint)
                 events = parse_events(transport.stream(endpoint, request, _WATCH_IDLE_TIMEOUT))
                 for number, (id, data) in enumerate(events):
                     self._retry.record_success()

@@ -177,8 +177,8 @@ def _client_options(
         "--servers",
         default=os.environ.get("PYRAFT_SERVERS", DEFAULT_SERVERS),
         metavar="HOST:PORT,...",
-        help="client addresses of one or more members, http:// or https:// URLs, or unix:PATH (default: "
-        "$PYRAFT_SERVERS, or the addresses of pyraft dev)",
+        help="client addresses of one or more members, URLs such as https://host:8000/store, or unix:PATH "
+        "(default: $PYRAFT_SERVERS, or the addresses of pyraft dev)",
     )
     options.add_argument(
         "--json", action="store_true", help="print JSON; lists and streams have one object per line"

@@ -81,6 +81,7 @@ class Client:
                 is enough, but a second lets the client start while the first is down. ``"unix:PATH"`` is a
                 Unix socket. ``"http://host:port"`` is also accepted, and ``"https://host:port"`` enables TLS,
                 with the system's CAs unless ``tls`` is given. Each IP address of a host name counts as a server.
+                A URL may have the path at which an ``App`` is mounted, as in ``"http://host:8000/store"``.
             ttl: Seconds without a keepalive after which the cluster expires this client's session and
                 releases its locks.
             timeout: Seconds after which a read or write fails if it has not completed.
@@ -94,7 +95,7 @@ class Client:
             ConfigError: An argument is invalid, or Python runs without the GIL.
         """
         servers = split_servers(servers)  # An iterator could be read only once.
-        addresses = [*map(str, parse_endpoints(servers))]
+        addresses = parse_endpoints(servers)
         if needs_tls(servers, None if tls is None else "tls=") and tls is None:
             import ssl
 

@@ -112,7 +112,7 @@ class ClientContext:
 
     def __init__(
         self,
-        servers: str | Iterable[str],
+        servers: str | Iterable[str | Endpoint],
         runtime: Runtime,
         new_transport: Callable[[], HttpTransport],
         *,

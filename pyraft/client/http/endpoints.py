@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 from ..._addresses import is_wildcard_host, split_address, unix_path
 from ...errors import ConfigError, TransportError
@@ -46,7 +47,7 @@ class EndpointPool:
 
     def __init__(
         self,
-        addresses: str | Iterable[str],
+        addresses: str | Iterable[str | Endpoint],
         follow: bool,
         runtime: Runtime,
         *,
@@ -184,7 +185,7 @@ class EndpointPool:
         """
         if self._leader is not None and address == str(self._leader):
             return  # Nearly every response repeats the hint, and parsing it is slow.
-        endpoint = parse_advertised(address) if self.follow and address else None
+        endpoint = self._advertised(address) if self.follow and address else None
         if endpoint is None:
             return
         if endpoint in self._configured or endpoint in self._discovered:
@@ -199,7 +200,7 @@ class EndpointPool:
         may silently drop connections to an advertised one. The hint is not recorded, so that it does not
         draw stale reads and watches to the leader.
         """
-        endpoint = parse_advertised(address) if self.follow else None
+        endpoint = self._advertised(address) if self.follow else None
         if endpoint is None:
             return None
         is_verified = endpoint in self.verified and endpoint in self._discovered
@@ -215,13 +216,24 @@ class EndpointPool:
         if not self.follow or not isinstance(members, list):
             return
         advertised = [
-            parse_advertised(member.get("clients")) for member in members if isinstance(member, dict)
+            self._advertised(member.get("clients")) for member in members if isinstance(member, dict)
         ]
         addresses = [address for address in advertised if address is not None][:_MAX_DISCOVERED]
         self._discovered = addresses or self._discovered
         self._look_up_in_advance(addresses)
         if self._leader not in self.all:
             self._leader = None
+
+    def _advertised(self, address: Any) -> Endpoint | None:
+        """Parse an advertised address, which has no path, and add the path that is configured for it.
+
+        Return None if the address is unusable, or if several paths leave open which member it stands for.
+        """
+        endpoint = parse_advertised(address)
+        matches = [known for known in self._configured if Endpoint(known.host, known.port) == endpoint]
+        if not matches or endpoint in matches:
+            return endpoint
+        return matches[0] if len(matches) == 1 else None
 
     def _addresses(self) -> list[Endpoint]:
         return list(dict.fromkeys([*self._configured, *self._discovered]))
@@ -259,23 +271,34 @@ def _starting_after(position: int, endpoints: list[Endpoint]) -> list[Endpoint]:
 def parse_endpoints(addresses: Any, name: str = "servers") -> list[Endpoint]:
     """Parse ``"host:port,host:port"`` or a list of addresses. ``name`` identifies the setting in errors.
 
-    An address may also be ``unix:PATH``, or a URL without a path. See ``needs_tls`` for its scheme.
+    An address may also be ``unix:PATH``, or a URL, which may have a path. See ``needs_tls`` for its scheme.
 
     Raises:
         ConfigError: No address is given, or an address is invalid.
     """
-    endpoints = [
-        Endpoint(path, 0)
-        if (path := unix_path(text, name))
-        else Endpoint(*split_address(strip_url(text, name), name))
-        for text in split_servers(addresses)
-    ]
+    endpoints = [_parse_endpoint(text, name) for text in split_servers(addresses)]
     if not endpoints:
         raise ConfigError(f"{name} is empty: specify the host:port of at least one member")
     for endpoint in endpoints:
         if not endpoint.is_unix and not (endpoint.host and endpoint.port):
             raise ConfigError(f"{name}: an address needs a host and a port, got {str(endpoint)!r}")
     return list(dict.fromkeys(endpoints))
+
+
+def _parse_endpoint(text: Any, name: str) -> Endpoint:
+    if isinstance(text, Endpoint):
+        return text
+    if socket_path := unix_path(text, name):
+        return Endpoint(socket_path, 0)
+    if isinstance(text, str) and re.match(r"[^/]*:[0-9]+/.", text):
+        text = f"http://{text}"  # Messages name an endpoint without its scheme, so accept that form too.
+    address, path = _split_url(text, name)
+    host, port = split_address(address, name)
+    if not path.isprintable() or re.search("%(?![0-9A-Fa-f]{2})", path):
+        raise ConfigError(
+            f"{name}: the path {path!r:.200} has an unprintable character or a stray %. Percent-encode it"
+        )
+    return Endpoint(host, port, path=quote(path, safe="/%:!$&'()*+,;="))
 
 
 def split_servers(addresses: Any) -> list[Any]:
@@ -315,18 +338,31 @@ def _match_url(text: Any) -> re.Match[str] | None:
 
 
 def strip_url(text: Any, name: str) -> Any:
-    """Remove the scheme and a trailing slash from an address."""
+    """Remove the scheme and a trailing slash from an address that must not have a path."""
+    address, path = _split_url(text, name)
+    if path:
+        raise ConfigError(f"{name}: a URL must not have a path. Use the client address of a member")
+    return address
+
+
+def _split_url(text: Any, name: str) -> tuple[Any, str]:
+    """Return the ``host:port`` of an address, and its path without trailing slashes."""
     url = _match_url(text)
     if url is None:
-        return text.removesuffix("/") if isinstance(text, str) else text
+        return text.removesuffix("/") if isinstance(text, str) else text, ""
     scheme, authority, rest = url.groups()
     if "@" in text:  # The message omits the URL, because it may contain a password.
-        raise ConfigError(f"{name}: a URL must not contain a user name or a password. Use a bearer token")
-    if rest.strip("/"):
-        raise ConfigError(f"{name}: a URL must not have a path or a query. Use {scheme}://{authority:.200}")
-    if ":" in authority.rpartition("]")[2]:
-        return authority
-    return f"{authority}:{443 if scheme.lower() == 'https' else 80}"
+        raise ConfigError(
+            f"{name}: a URL must not contain a user name or a password. Use a bearer token, "
+            "and write an @ in the path as %40"
+        )
+    if mark := re.search("[?#]", text):
+        raise ConfigError(
+            f"{name}: a URL must not have a query or a fragment. Use {text[: mark.start()]:.200}"
+        )
+    if ":" not in authority.rpartition("]")[2]:
+        authority += ":443" if scheme.lower() == "https" else ":80"
+    return authority, rest.rstrip("/")
 
 
 def parse_advertised(address: Any) -> Endpoint | None:

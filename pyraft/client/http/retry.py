@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from .endpoints import EndpointPool
 
 
+CHECK_PATH = "Check the URL's path: it must be where the API is mounted, without /v1"
+
 _MAX_BACKOFF = 1.0
 _INITIAL_BACKOFF = 0.01
 _SLOW_SECONDS = 0.4
@@ -232,7 +234,7 @@ def is_retryable(response: HttpResponse) -> bool:
 
 def response_error(endpoint: Endpoint, response: HttpResponse, session: int = 0) -> RaftError:
     """Return the exception that corresponds to an unsuccessful response."""
-    text = f"{endpoint} responded: {error_text(response)}"
+    text = f"{endpoint} responded: {error_text(response)}{path_advice(endpoint, response)}"
     match response.status:
         case 410:
             return SessionEndedError(session)
@@ -267,6 +269,13 @@ def error_text(response: HttpResponse) -> str:
         return f"status {response.status} ({title[1].decode(errors='replace').strip():.200})"
     reason = response.details.get("error") or response.body[:200].decode(errors="replace").strip()
     return str(reason or f"status {response.status}")
+
+
+def path_advice(endpoint: Endpoint, response: HttpResponse) -> str:
+    """Return a sentence to append to an error that a wrong or missing path may have caused, or else ""."""
+    if response.status not in (404, 405) or (is_from_server(response) and not endpoint.path):
+        return ""
+    return f". {CHECK_PATH}"
 
 
 def no_response_yet(endpoint: Endpoint) -> str:

@@ -70,17 +70,19 @@ class Endpoint(NamedTuple):
     Attributes:
         choice: The position of this server among the IP addresses of ``host``.
         cluster: The ID of the cluster whose member list named this address. Empty if any cluster may respond.
+        path: The percent-encoded path at which the API is mounted, without a trailing slash.
     """
 
     host: str
     port: int
     choice: int = 0
     cluster: str = ""
+    path: str = ""
 
     @property
     def address(self) -> Endpoint:
-        """The host and the port alone, as they are configured or advertised."""
-        return Endpoint(self.host, self.port)
+        """The host, the port and the path alone, as they are configured or advertised."""
+        return Endpoint(self.host, self.port, path=self.path)
 
     @property
     def is_unix(self) -> bool:
@@ -90,7 +92,8 @@ class Endpoint(NamedTuple):
     def __str__(self) -> str:
         if self.is_unix:
             return f"unix:{self.host}"
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{host}:{self.port}{self.path}"
 
 
 @dataclass(slots=True)
@@ -337,9 +340,7 @@ class SocketTransport(HttpTransport):
         is_sent, nonce = False, new_nonce()
         try:
             with suppress(ConnectionError):  # The server may have responded early and closed the connection.
-                connection.send(
-                    encode_head("PUT", _with_nonce(target, nonce), self._host, self._headers, size)
-                )
+                connection.send(self._head("PUT", _with_nonce(target, nonce), self._headers, size))
                 while chunk := body.read(_CHUNK_BYTES):
                     connection.send(chunk)
                 is_sent = True
@@ -441,7 +442,7 @@ class SocketTransport(HttpTransport):
         if endpoint.cluster:
             headers["pyraft-cluster"] = endpoint.cluster  # Older servers would reject an unknown parameter.
         try:
-            head = encode_head(request.method, target, self._host, headers, len(request.body))
+            head = self._head(request.method, target, headers, len(request.body))
         except ValueError as error:
             raise NotDeliveredError(f"cannot send the request to {endpoint}: {error}") from error
         try:
@@ -453,6 +454,10 @@ class SocketTransport(HttpTransport):
         except _CONNECTION_ERRORS as error:
             self._disconnect()
             raise _no_response(endpoint, error) from error
+
+    def _head(self, method: str, target: str, headers: Mapping[str, str], size: int) -> bytes:
+        assert self._endpoint is not None
+        return encode_head(method, self._endpoint.path + target, self._host, headers, size)
 
     def _connect(self, endpoint: Endpoint, ips: tuple[str, ...], deadline: float) -> Connection:
         self._disconnect()
@@ -482,7 +487,7 @@ class SocketTransport(HttpTransport):
         """
         connection.deadline, connection.liveness = deadline, None
         started = self._runtime.now()
-        connection.send(encode_head("GET", "/v1/health", self._host, self._headers, 0))
+        connection.send(self._head("GET", "/v1/health", self._headers, 0))
         connection.read_head("GET")
         self._round_trip = min(self._round_trip, self._runtime.now() - started)
         connection.read_body(_MAX_RESPONSE_BYTES)

@@ -58,7 +58,9 @@ def test_urls():
     servers = "http://a:1/, HTTP://b,https://[::1],https://[::1]:2,c:3/"
     assert [*map(str, parse_endpoints(servers))] == ["a:1", "b:80", "[::1]:443", "[::1]:2", "c:3"]
     for servers, problem in {
-        "http://a:1/v1": "must not have a path",
+        "http://a:1/store?x=1": "a query or a fragment. Use http://a:1/store$",
+        "http://a:1#keys": "a query or a fragment. Use http://a:1$",
+        "http://a:1/100%": "Percent-encode",
         "http://user:secret@a:1": "must not contain a user name",
         "http://a:1,https://b:1": "enables TLS for all",
         "http://": "needs a host",
