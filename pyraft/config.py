@@ -7,7 +7,7 @@ from math import isfinite
 
 from .configuration import check_sendable
 from .errors import ConfigError
-from .runtime.durations import DurationField, to_seconds
+from .runtime.durations import DurationField, parse_seconds, to_seconds
 
 MAX_MESSAGE_BYTES = 3 * 1024 * 1024
 """The maximum payload of one message, safely below the 4 MiB that Python and Go gRPC servers accept."""
@@ -21,8 +21,8 @@ class Config:
     """The settings of one server.
 
     Instances are immutable and are validated on construction. Durations are in seconds; a ``timedelta`` or text
-    such as "500ms" is converted. Settings that also exist in hashicorp/raft have the same names and, in most
-    cases, the same defaults.
+    such as "500ms" or "0.75" is converted. Settings that also exist in hashicorp/raft have the same names and,
+    in most cases, the same defaults.
 
     Raises:
         ConfigError: If a value is invalid or conflicts with another. The message gives the allowed range.
@@ -202,7 +202,7 @@ class Config:
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name} must be True or False, got {getattr(self, name)!r}")
         for name in _SECONDS:
-            object.__setattr__(self, name, to_seconds(getattr(self, name)))
+            object.__setattr__(self, name, _to_seconds(getattr(self, name)))
             _check_seconds(name, getattr(self, name))
         for name in _COUNTS:
             _check_count(name, getattr(self, name), minimum=1)
@@ -229,7 +229,7 @@ class ReloadableConfig:
     def __post_init__(self) -> None:
         for name in _SECONDS:
             if hasattr(self, name):
-                object.__setattr__(self, name, to_seconds(getattr(self, name)))
+                object.__setattr__(self, name, _to_seconds(getattr(self, name)))
 
     @classmethod
     def of(cls, config: Config) -> ReloadableConfig:
@@ -273,6 +273,14 @@ _COUNTS = (
     "max_uncommitted_bytes",
     "snapshot_bytes",
 )
+
+
+def _to_seconds(value: object) -> object:
+    """Like ``to_seconds``, but also accept a number as text, which is how an environment variable gives it."""
+    try:
+        return parse_seconds(value) if isinstance(value, str) else to_seconds(value)
+    except ValueError:
+        return value
 
 
 def _check_seconds(name: str, value: object) -> None:

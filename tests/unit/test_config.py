@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyraft import Config, ConfigError
+from pyraft import Config, ConfigError, ReloadableConfig
 from pyraft.config import MAX_MESSAGE_BYTES
 
 SECONDS = [
@@ -57,7 +57,9 @@ def test_settings_are_keyword_only():
 
 @pytest.mark.parametrize("name", SECONDS)
 @pytest.mark.parametrize(
-    "value", [0, -1.0, 0.0001, float("nan"), float("inf"), "1", None, True, 1e12], ids=repr
+    "value",
+    [0, -1.0, 0.0001, float("nan"), float("inf"), "", "nan", "-1", "0,75", None, True, 1e12],
+    ids=repr,
 )
 def test_invalid_duration_is_rejected_with_setting_name(name, value):
     text = error_message(**{name: value})
@@ -119,3 +121,9 @@ def test_following_the_advice_about_timeouts_always_works(heartbeat, other):
             Config(**settings)
         except ConfigError as raised:
             Config(**{**settings, name: advised(str(raised))})
+
+
+@pytest.mark.parametrize("text", ["0.75", ".75", " 0.75\n", "75e-2", "750ms"])
+@pytest.mark.parametrize("kind", [Config, ReloadableConfig])
+def test_duration_may_come_from_an_environment_variable(kind, text):
+    assert kind(heartbeat_timeout=text).heartbeat_timeout == 0.75
