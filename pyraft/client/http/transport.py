@@ -180,7 +180,10 @@ class RequestExpiredError(NotDeliveredError):
 
 
 class HandshakeRejectedError(NotDeliveredError):
-    """The server closed the connection after the TLS handshake, probably because of the client certificate."""
+    """The server closed the connection after the TLS handshake.
+
+    A member port does that to every client, and a client port does it to reject a certificate. Both look alike.
+    """
 
 
 class ForeignClusterError(NotDeliveredError):
@@ -411,7 +414,7 @@ class SocketTransport(HttpTransport):
         """Open a connection and set its deadline, allowing for the time of the DNS lookup.
 
         Raises:
-            HandshakeRejectedError: The server closed the TLS connection or did not respond.
+            HandshakeRejectedError: The server closed the TLS connection.
             NotDeliveredError: No connection was established.
         """
         self._disconnect()
@@ -428,9 +431,12 @@ class SocketTransport(HttpTransport):
                 return connection
         except _CONNECTION_ERRORS as error:
             self._disconnect()
+            if isinstance(error, TimeoutError | FramingError):  # Neither comes from a rejected certificate.
+                raise NotDeliveredError(str(_no_response(endpoint, error))) from error
             raise HandshakeRejectedError(
-                f"{endpoint} closed the connection after the TLS handshake, and may require a different client "
-                f"certificate ({describe_error(error)})"
+                f"{endpoint} closed the connection after the TLS handshake ({describe_error(error)}). Check "
+                "that this is its client port and not its member port. If the port is right, the server may "
+                "require a different client certificate"
             ) from error
         return self._connect(endpoint, ips, deadline)
 

@@ -84,6 +84,16 @@ def test_command_with_rejected_certificate_is_not_applied(cert_dirs, capsys):
             client.put("x", b"1").result()
 
 
+def test_member_port_is_suspected_before_the_certificate(cert_dirs, capsys):
+    home, _ = cert_dirs
+    certificate, key, ca = (str(home / "first" / file) for file in FILES)
+    options = ["--certificate", certificate, "--key", key, "--ca", ca, "--timeout", str(EXPIRING_TIMEOUT)]
+    with running(home, 1, tls=Tls.from_files(certificate, key, ca)) as (server,):
+        capsys.readouterr()
+        assert main(["status", "--servers", server.raft.status().address, *options]) == 3
+        assert "not its member port" in capsys.readouterr().err.partition("certificate")[0]
+
+
 def test_cli_reads_certificates_in_windows_encodings(cert_dirs):
     home, _ = cert_dirs
     for encoding in ("utf-8-sig", "utf-16"):
