@@ -15,7 +15,7 @@ from ...errors import (
 )
 from ...store.codec import TOO_EARLY
 from ..context import ClientContext
-from ..http.retry import AttemptTimeout, RetryPolicy, error_text, response_error
+from ..http.retry import AttemptTimeout, RetryPolicy, error_text, path_advice, response_error
 from ..http.transport import Endpoint, HttpRequest, HttpResponse
 
 _ATTEMPT_SECONDS = 5.0
@@ -62,6 +62,7 @@ def _rejection(endpoint: Endpoint, response: HttpResponse) -> RaftError:
     if response.status == 404:
         return UnsupportedProtocolError(
             f"{endpoint} runs an older version of pyraft, which cannot migrate on request. Upgrade it"
+            + path_advice(endpoint, response)
         )
     if response.status == 409:
         return CommandFailedError(TOO_EARLY, error_text(response).removeprefix(f"{TOO_EARLY}: "))

@@ -6,6 +6,7 @@ The gateway takes requests and returns futures. It opens no sockets and gets its
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
@@ -68,6 +69,8 @@ from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHan
 from .survey import Features, describe_features
 from .tracing import Tracing
 from .versions.requirements import version_too_low
+
+_log = logging.getLogger(__name__)
 
 _SHARED_RPC_SECONDS = 0.1
 """Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
@@ -156,6 +159,15 @@ class Gateway:
         RaftInternals(raft).request_commits_while(self.requests.has_watchers)
         if self._sessions is not None:
             self._internals.guard_proposals(self._sessions.direct_calls)
+        replaced = self._internals.request_handler
+        if replaced is not None and not isinstance(getattr(replaced, "__self__", None), Gateway):
+            _log.warning(
+                "App or Gateway replaced the handler %s that was set with Raft.answer_with() on %s, so it no "
+                "longer receives requests from Raft.ask(). Forward commands with Raft.apply(forward=True), "
+                "and send other requests through the application's own routes",
+                getattr(replaced, "__qualname__", type(replaced).__name__),
+                self._id,
+            )
         raft.answer_with(self._handle_rpc)
 
     def close(self) -> None:

@@ -62,6 +62,8 @@ class App:
 
     Without an ``Authorizer``, it checks neither the ``Host`` header nor tokens, so the application that
     mounts it is responsible for access control.
+
+    The application replaces a handler that was set with ``Raft.answer_with``, and logs a warning if it does.
     """
 
     def __init__(

@@ -16,6 +16,7 @@ from pyraft.cli.main import main
 from pyraft.client.http.endpoints import EndpointPool, parse_endpoints
 from pyraft.runtime import ThreadRuntime
 from pyraft.server import AccessList, App, Authorizer
+from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
@@ -156,3 +157,41 @@ def test_an_advertised_address_takes_only_the_path_that_is_configured_for_it():
     for hint, leader in {"proxy:1": "None", "a:1": "a:1/store", "d:1": "d:1"}.items():
         pool.record_leader_hint(hint)
         assert str(pool.leader) == leader
+
+
+@pytest.fixture
+def alone(tmp_path):
+    fsm, (address,) = Total(), free_addresses(1)
+    with Raft.open(tmp_path / "n1", id="n1", address=address, fsm=fsm, bootstrap={"n1": address}) as raft:
+        raft.read_index(WAIT_TIMEOUT).result()
+        yield raft, fsm
+
+
+def test_a_path_works_with_https(alone, cli, tmp_path):
+    make_tls(tmp_path, "ca")
+    files = {"ssl_certfile": tmp_path / "cert.pem", "ssl_keyfile": tmp_path / "key.pem"}
+    with closing(App(*alone)) as app, mounted(app, "/store", **files) as port:
+        assert "n1" in cli(f"https://127.0.0.1:{port}/store", "status", "--ca", tmp_path / "ca.pem")
+
+
+def test_a_path_works_with_ipv6(alone, cli):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("needs IPv6")
+    with closing(App(*alone, guard=Authorizer([]))) as app, mounted(app, "/store", "::1") as port:
+        assert "n1" in cli(f"http://[::1]:{port}/store", "status")
+
+
+def test_an_app_warns_only_if_it_replaces_the_handler_of_the_application(alone, caplog):
+    raft, fsm = alone
+    raft.answer_with(bytes.upper)
+    raft.answer_with(None)
+    with closing(App(raft, fsm)) as first, closing(App(raft, fsm)):
+        raft.answer_with(bytes.upper)
+        App(raft, fsm, gateway=first.gateway)
+    App(raft, fsm).close()
+    assert "answer_with" not in caplog.text
+    raft.answer_with(bytes.upper)
+    App(raft, fsm).close()
+    assert caplog.text.count("replaced the handler bytes.upper") == 1
