@@ -90,7 +90,7 @@ def test_member_port_is_suspected_before_the_certificate(cert_dirs, capsys):
     options = ["--certificate", certificate, "--key", key, "--ca", ca, "--timeout", str(EXPIRING_TIMEOUT)]
     with running(home, 1, tls=Tls.from_files(certificate, key, ca)) as (server,):
         capsys.readouterr()
-        assert main(["status", "--servers", server.raft.status().address, *options]) == 3
+        assert main(["status", "--servers", server.raft.status().address, *options]) == 1
         assert "not its member port" in capsys.readouterr().err.partition("certificate")[0]
 
 
