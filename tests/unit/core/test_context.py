@@ -43,9 +43,7 @@ def test_transfer_times_out_when_target_does_not_become_leader():
 
 def test_lowering_trailing_logs_compacts_without_new_snapshot():
     node = server("1111111111", term=1, trailing_logs=100)
-    node.snapshots = SimpleNamespace(
-        limit_compaction=lambda upto: upto, reconfigured=lambda: None, limit_compaction=lambda upto: upto
-    )
+    node.snapshots = SimpleNamespace(reconfigured=lambda: None, limit_compaction=lambda upto: upto)
     node.state.log.snapshot = LogPosition(1, 8)
     node.compact()
     assert node.state.log.first_index == 1

@@ -33,9 +33,7 @@ def is_aborted(meanwhile):
     session = PeerReplication(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
     transport = Sending(lambda: meanwhile(runtime, session))
     meta = SnapshotMeta("3", 3, 1, Configuration(), 1, size=5)
-    snapshots = SimpleNamespace(
-        limit_compaction=lambda upto: upto, open_newest=lambda: (meta, io.BytesIO(b"state"))
-    )
+    snapshots = SimpleNamespace(open_newest=lambda: (meta, io.BytesIO(b"state")))
     PeerSnapshotSender(runtime, HEADER, transport, session, snapshots, node_log("111")).send_newest(
         lambda: 0.0
     )
