@@ -4,10 +4,11 @@ Run: python examples/counter.py
 """
 
 import logging
-import time
+from queue import Queue
 from tempfile import TemporaryDirectory
+from threading import Thread
 
-from pyraft import FSM, OutcomeUnknownError, Raft, RaftState
+from pyraft import FSM, OutcomeUnknownError, Raft
 from pyraft.transport import InmemNetwork, InmemTransport
 
 
@@ -26,12 +27,12 @@ class Counter(FSM):
         self.value = int(source.read())
 
 
-def wait_for_leader(rafts):
-    while not any(raft.state is RaftState.LEADER for raft in rafts):
-        time.sleep(0.01)
-    return next(raft for raft in rafts if raft.state is RaftState.LEADER)
+def report_leaderships(raft):
+    for _ in raft.leaderships():  # the loop ends at shutdown
+        leaders.put(raft)
 
 
+leaders: Queue[Raft] = Queue()
 logging.getLogger("pyraft").setLevel(logging.ERROR)  # hide the warnings that the partition causes
 network = InmemNetwork()  # an in-memory network, which can be partitioned
 counters = {name: Counter() for name in ("n1", "n2", "n3")}
@@ -50,8 +51,10 @@ for raft in rafts:
     raft.start()
 for raft in rafts:  # a new cluster tolerates a failure only once every server has caught up
     raft.read_index(timeout=30).result()
+for raft in rafts:
+    Thread(target=report_leaderships, args=[raft], daemon=True).start()
 
-old_leader = wait_for_leader(rafts)
+old_leader = leaders.get(timeout=30)
 name = old_leader.status().id
 print("leader:", name)
 print("counter:", old_leader.apply(b"5").result(timeout=30))
@@ -59,7 +62,7 @@ print("counter:", old_leader.apply(b"5").result(timeout=30))
 network.partition([name])
 print("partitioned:", name)
 isolated_write = old_leader.apply(b"1000")  # the old leader does not know yet that it has lost quorum
-new_leader = wait_for_leader([raft for raft in rafts if raft is not old_leader])
+new_leader = leaders.get(timeout=30)
 print("new leader:", new_leader.leader_id)
 print("counter:", new_leader.apply(b"2").result(timeout=30))
 try:
