@@ -22,6 +22,7 @@ nav:
   - index.md
   - Tutorial:
       - tutorial/1-replicated-counter.md
+      - tutorial/build-a-service.md
       - tutorial/2-key-value-store.md
       - tutorial/3-locks-and-queues.md
       - tutorial/4-testing-with-faults.md

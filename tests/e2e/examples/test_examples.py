@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import importlib.util
-import io
 import os
 import re
-import runpy
 import signal
 import subprocess
 import sys
@@ -19,7 +15,7 @@ from types import ModuleType
 import pytest
 
 from pyraft import Entry, Log, LogType
-from tests.support.clusters import STABLE_TIMEOUT, eventually
+from tests.support.clusters import eventually
 from tests.support.ports import free_base
 from tests.support.project import PROJECT, without_pauses
 
@@ -97,115 +93,6 @@ def test_cluster_lifecycle_with_snapshot_membership_changes_and_transfer(tmp_pat
     assert n3_read == "read from the follower n3: Ada Bo Cy Di"
     assert left == "members after removing n1: n2 n3"
     assert without_pauses(process.stderr) == ""
-
-
-# key_value_server.py
-
-SERVER = PROJECT / "examples" / "key_value_server.py"
-STABLE_SERVER = f"""
-import functools, runpy
-from pyraft import Config, Raft
-
-config = Config(heartbeat_timeout={STABLE_TIMEOUT}, election_timeout={STABLE_TIMEOUT})
-Raft.open = functools.partial(Raft.open, config=config)
-runpy.run_path({str(SERVER)!r}, run_name="__main__")
-"""
-
-
-def test_value_with_unicode_line_breaks_survives_snapshot():
-    table = runpy.run_path(str(SERVER))["Table"]
-    before, after = table(), table()
-    before.apply(Log(1, 1, data="key one\f\u2028two".encode()))
-    after.restore(io.BytesIO(before.snapshot()))
-    assert after.values == before.values
-
-
-class Client:
-    """A connection to one key-value server."""
-
-    def __init__(self, port: int) -> None:
-        self.port = port
-
-    async def __aenter__(self) -> Client:
-        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self.port)
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.writer.close()
-
-    async def request(self, request: str) -> str:
-        self.writer.write(f"{request}\n".encode())
-        return (await asyncio.wait_for(self.reader.readline(), TIMEOUT)).decode().strip()
-
-
-async def find_leader_port(base: int) -> int:
-    port = base + 10
-    async with asyncio.timeout(TIMEOUT):
-        while True:
-            async with Client(port) as client:
-                output = await client.request("set leader found")
-            if output == "ok":
-                return port
-            if output.startswith("redirect "):
-                port = int(output.rpartition(":")[2])
-            await asyncio.sleep(0.05)
-
-
-async def use_key_value_servers(base: int) -> None:
-    leader = await find_leader_port(base)
-    others = [port for port in range(base + 10, base + 13) if port != leader]
-    async with contextlib.AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(Client(leader)) for _ in range(100)]
-        output = await asyncio.gather(
-            *(client.request(f"set k{n} v {n}") for n, client in enumerate(clients))
-        )
-        assert output == ["ok"] * 100
-        readers = [await stack.enter_async_context(Client(port)) for port in others]
-        for number in range(0, 100, 9):
-            assert [await client.request(f"get k{number}") for client in readers] == [f"v {number}"] * 2
-        assert await readers[0].request("set k0 other") == f"redirect 127.0.0.1:{leader}"
-        assert (await readers[0].request("nonsense")).startswith("usage:")
-        assert await readers[0].request("get nothing") == ""
-    async with Client(leader) as disconnecting:
-        disconnecting.writer.write(b"set hasty gone\n")  # applied although the client disconnects
-        await disconnecting.writer.drain()
-    async with Client(others[0]) as reader, asyncio.timeout(TIMEOUT):
-        while await reader.request("get hasty") != "gone":
-            await asyncio.sleep(0.05)
-
-
-def test_asyncio_server_handles_100_clients_and_follower_reads(tmp_path):
-    base = free_base()
-    servers = [
-        subprocess.Popen(
-            [
-                sys.executable,
-                "-c",
-                STABLE_SERVER,
-                name,
-                "--port",
-                str(base),
-                "--data",
-                str(tmp_path / "data"),
-            ],
-            env=environment(tmp_path),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for name in ("n1", "n2", "n3")
-    ]
-    try:
-        for server in servers:
-            assert server.stdout is not None
-            assert server.stdout.readline().startswith("serving clients on ")
-        asyncio.run(use_key_value_servers(base))
-    finally:
-        for server in servers:
-            server.terminate()
-        exits = [(*server.communicate(timeout=TIMEOUT), server.returncode) for server in servers]
-    for _, stderr, code in exits:
-        assert (code, "Traceback" in stderr) == (0, False), stderr
 
 
 # job_scheduler.py
