@@ -181,6 +181,17 @@ def test_page_has_no_dead_links(page):
     assert dead_links(page, page.read_text(encoding="utf-8")) == []
 
 
+def test_every_page_can_be_reached_from_the_readme():
+    reached = [PROJECT / "README.md"]
+    for page in reached:
+        for link in LINK.finditer(strip_code_blocks(page.read_text(encoding="utf-8"))):
+            target = (page.parent / link["path"]).resolve()
+            if target.suffix == ".md" and target.exists() and target not in reached:
+                reached.append(target)
+    patterns = "*.md", "docs/**/*.md", "examples/**/README.md", "benchmarks/README.md"
+    assert {page for pattern in patterns for page in PROJECT.glob(pattern)} <= set(reached)
+
+
 def test_dead_links_are_detected():
     text = "# A page\n[a](no-such.md) [b](#no-such) [c](README.md#install) [d](#a-page) [e](https://example.org/x)\n"
 
