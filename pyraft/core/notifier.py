@@ -50,6 +50,13 @@ class Notifier:
         """Resolve ``future`` with ``value`` on the notify thread."""
         self._inbox.put(_Resolved(future, value))
 
+    def resolve_now(self, future: RaftFuture[Any], value: Any = None) -> None:
+        """Resolve ``future`` on this thread, but leave its callbacks to the notify thread."""
+        if future.try_finish_quietly(value, None) and future.has_callbacks:
+            late: RaftFuture[None] = RaftFuture(self._runtime)
+            late.add_done_callback(lambda _: future.run_callbacks())
+            self.resolve(late)
+
     def fail(self, futures: Iterable[RaftFuture[Any]], make_error: Callable[[], BaseException]) -> None:
         """Fail each future with its own exception instance, so that threads never share a traceback."""
         waiting = list(futures)

@@ -36,6 +36,7 @@ from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
 from .rules.timing import adaptive_timeout
+from .state.deadlines import Deadline, Deadlines
 from .state.events import CommitLearned, ReadIndexRequested
 from .state.node_state import RaftState
 
@@ -102,6 +103,7 @@ class ReadIndexThread:
         self._next_deadline = inf  # A lower bound on the deadlines of all pending reads.
         self._slow_check_at = inf  # When to check next for slow read functions.
         self._watched: dict[DirectReads, float] = {}  # When to check the deadline of the direct rounds.
+        self._deadlines = Deadlines()
         self._has_failed = False  # Whether the last round failed.
         self._unconfirmed_reason = _UNCONFIRMED
         self._round_s = 0.0  # For how much of the last round the leader was known to be alive.
@@ -158,15 +160,18 @@ class ReadIndexThread:
         """Resolve ``future`` on this thread if ``index`` is applied and no user code has to run."""
         if isinstance(future, StateRead) or future.has_callbacks or not self._node.fsm.can_read_at(index):
             return False
-        if future.try_finish_quietly(index, None) and future.has_callbacks:  # Added since the check.
-            late: RaftFuture[None] = RaftFuture(self._node.runtime)
-            late.add_done_callback(lambda _: future.run_callbacks())
-            self._node.notifier.resolve(late)
+        self._node.notifier.resolve_now(future, index)  # A callback may have been added since the check.
         return True
 
     def resubmit(self, futures: Sequence[RaftFuture[int]]) -> None:
         """Request a new read index for ``futures``, whose previous index is no longer valid."""
         self._inbox.put(_RetryReads(futures))
+
+    def watch(
+        self, future: RaftFuture[Any], deadline: float | None, make_error: Callable[[], Exception]
+    ) -> None:
+        """Fail ``future`` at ``deadline`` or at shutdown, even if the FSM thread is blocked."""
+        self._inbox.put(Deadline(future, inf if deadline is None else deadline, make_error))
 
     def stop(self) -> None:
         """Signal both threads to exit. Pending reads fail."""
@@ -218,6 +223,8 @@ class ReadIndexThread:
             self._inbox.close(self._dispose)
             for read in waiting:
                 self._dispose(read)
+            watched = [future for future, _ in self._deadlines.pop_due(inf)]
+            self._node.notifier.fail(watched, self._node.shut_down_error)
 
     def _wake_at(self) -> float | None:
         soonest = min(self._next_deadline, self._slow_check_at)
@@ -233,8 +240,13 @@ class ReadIndexThread:
         """
         if self._watched:
             until = min(inf if until is None else until, *self._watched.values())
+        if self._deadlines.next_at < (inf if until is None else until):
+            until = self._deadlines.next_at
         event = self._inbox.take(until)
         now = self._node.runtime.now()
+        if self._deadlines.next_at <= now:
+            for future, make_error in self._deadlines.pop_due(now):
+                self._node.notifier.fail([future], make_error)
         for direct in [direct for direct, due in self._watched.items() if due <= now]:
             self._watch(direct)
         while event is not None:
@@ -247,6 +259,8 @@ class ReadIndexThread:
                 self._waiting += self._unconfirm(event.futures)
             elif isinstance(event, DirectReads):
                 self._watch(event)
+            elif isinstance(event, Deadline):
+                self._deadlines.add(event)
             elif isinstance(event, _Confirmed):
                 self._confirmed.append(event.read)
                 self._next_deadline = min(self._next_deadline, event.read.deadline)
@@ -296,7 +310,7 @@ class ReadIndexThread:
             )
             self._node.notifier.fail(futures, lambda: UnsupportedProtocolError(text))
         else:
-            self._waiting = reads + self._waiting
+            self._waiting = [read for read in reads if not read.future.done()] + self._waiting
             self._has_failed = True
 
     def _request_read_index(self) -> int | RaftError:
@@ -383,8 +397,8 @@ class ReadIndexThread:
         return [read for read in reads if read.deadline > now]
 
     def _dispose(self, event: Any) -> None:
-        if isinstance(event, _Read):
-            self._node.notifier.fail([event.future], self._node.shut_down_error)
+        if isinstance(event, _Read | Deadline) and (future := event.future) is not None:
+            self._node.notifier.fail([future], self._node.shut_down_error)
         elif isinstance(event, _RetryReads):
             self._node.notifier.fail(event.futures, self._node.shut_down_error)
 
@@ -409,10 +423,15 @@ class StateRead(RaftFuture[Any]):
             ConfigError: If ``function`` is not callable, or is a coroutine or generator function.
         """
         super().__init__(runtime)
-        self._call = _bind_fsm(function, fsm)
+        self._call = bind_fsm(function, fsm)
         self._runner = runner
         self.function = getattr(function, "__qualname__", None) or repr(function)
         self.started_at: float | None = None
+
+    def discard(self) -> None:
+        """Resolve the future without calling the function, and free the function. A round may still hold the future."""
+        super().try_set_result(None)
+        self._call = bool
 
     def try_set_result(self, value: Any) -> bool:
         """Call the function and complete with its result or exception. FSM thread only, between two commands."""
@@ -421,7 +440,7 @@ class StateRead(RaftFuture[Any]):
         self._runner.calling = "read"
         self.started_at = self._runtime.now()
         try:
-            result = _require_value(self._call())
+            result = require_value(self._call())
         except BaseException as error:  # Includes SystemExit: the function must not terminate the FSM thread.
             # Drop this frame from the traceback to avoid a reference cycle (frame, future, exception).
             return self.try_set_exception(
@@ -432,7 +451,7 @@ class StateRead(RaftFuture[Any]):
         return super().try_set_result(result)
 
 
-def _bind_fsm(function: Callable[..., Any], fsm: FSM) -> Callable[[], Any]:
+def bind_fsm(function: Callable[..., Any], fsm: FSM) -> Callable[[], Any]:
     """Return a callable that passes ``fsm`` to ``function``, unless the function needs no argument."""
     if not callable(function):
         raise ConfigError(
@@ -459,7 +478,7 @@ def _needs_no_argument(function: Callable[..., Any]) -> bool:
     return all(p.default is not p.empty or p.kind is p.VAR_KEYWORD for p in parameters)
 
 
-def _require_value(result: Any) -> Any:
+def require_value(result: Any) -> Any:
     if isinstance(result, Generator | Coroutine | AsyncGenerator):
         result.close() if not isinstance(result, AsyncGenerator) else None
         raise ConfigError(

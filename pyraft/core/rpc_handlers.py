@@ -386,7 +386,7 @@ def _append_reply(
 
 def _awaits_commit(node: NodeContext) -> bool:
     """Return whether a caller on this server is waiting for entries to be applied."""
-    return bool(node.fsm.forwarded.placements) or node.awaits_commit()
+    return bool(node.fsm.forwarded.placements or node.fsm.waiting_reads) or node.awaits_commit()
 
 
 def _leader_has_diverged(state: NodeState, request: AppendEntriesRequest, upto: int) -> bool:

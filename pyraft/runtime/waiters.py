@@ -64,7 +64,7 @@ class Waiters:
                 return True
             remaining = None if deadline is None else deadline - self._runtime.now()
             if (remaining is not None and remaining <= 0) or not signal.wait(remaining):
-                self._remove(signal)
+                self.remove(signal)
                 return holds()
         return True
 
@@ -85,10 +85,10 @@ class Waiters:
             except TimeoutError:
                 return holds()
             finally:
-                self._remove(signal)
+                self.remove(signal)
         return True
 
-    def _remove(self, signal: _Settable) -> None:
+    def remove(self, signal: _Settable) -> None:
         try:
             self.signals.remove(signal)
         except ValueError:
@@ -111,6 +111,38 @@ class _LoopSignal:
     def _wake(self) -> None:
         if not self.future.done():  # the wait may have been canceled
             self.future.set_result(None)
+
+
+class CancelOnLoss:
+    """A guard that cancels the current task when a lock or a leadership is lost, like ``asyncio.timeout``."""
+
+    def __init__(self) -> None:
+        import asyncio
+
+        task = asyncio.current_task()
+        assert task is not None
+        self.task: asyncio.Task[Any] = task
+        self._loop = asyncio.get_running_loop()
+        self._cancelling = task.cancelling()
+        self._has_cancelled = False
+        self._is_disarmed = False
+
+    def on_lost(self) -> None:
+        """Schedule the cancellation. May be called from any thread."""
+        try:
+            self._loop.call_soon_threadsafe(self._cancel)
+        except RuntimeError:
+            pass  # The loop is closed, so the task is no longer running.
+
+    def _cancel(self) -> None:
+        if not self._is_disarmed and not self._has_cancelled:
+            self._has_cancelled = True
+            self.task.cancel()
+
+    def disarm(self) -> bool:
+        """Disarm the guard, and return whether the loss was the only reason for a cancellation."""
+        self._is_disarmed = True
+        return self._has_cancelled and self.task.uncancel() <= self._cancelling
 
 
 class LoopWaiter:

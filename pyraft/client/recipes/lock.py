@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ...errors import (
     ClusterUnavailableError,
@@ -20,13 +20,14 @@ from ...errors import (
 from ...futures import RaftFuture
 from ...runtime import checked_timeout
 from ...runtime.durations import Duration
+from ...runtime.waiters import CancelOnLoss
 from ...store import commands
 from ...store.semaphores import Holder
 from ..reads import checked_max_age
 from .grants import AcquireFuture, GrantRequest, GrantTracker, Hold
 
 if TYPE_CHECKING:
-    import asyncio
+    pass
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -165,7 +166,9 @@ class Lock:
 
     async def __aenter__(self) -> Hold:
         hold = await self._request(self._timeout)
-        self._push_block(hold, CancelOnLoss(hold))
+        guard = CancelOnLoss()
+        hold.when_lost(guard.on_lost)
+        self._push_block(hold, guard)
         return hold
 
     async def __aexit__(
@@ -284,39 +287,6 @@ class BlockingLock:
         traceback: TracebackType | None,
     ) -> None:
         self._lock.__exit__(kind, error, traceback)
-
-
-class CancelOnLoss:
-    """A guard that cancels the holding task when its lock is lost, in the manner of ``asyncio.timeout``."""
-
-    def __init__(self, hold: Hold) -> None:
-        import asyncio
-
-        task = asyncio.current_task()
-        assert task is not None
-        self._task: asyncio.Task[Any] = task
-        self._loop = asyncio.get_running_loop()
-        self._cancelling = task.cancelling()
-        self._has_cancelled = False
-        self._is_disarmed = False
-        hold.when_lost(self._on_lost)
-
-    def _on_lost(self) -> None:
-        """Schedule the cancellation. May be called from any thread."""
-        try:
-            self._loop.call_soon_threadsafe(self._cancel)
-        except RuntimeError:
-            pass  # The loop is closed, so the task is no longer running.
-
-    def _cancel(self) -> None:
-        if not self._is_disarmed and not self._has_cancelled:
-            self._has_cancelled = True
-            self._task.cancel()
-
-    def disarm(self) -> bool:
-        """Disarm the guard, and return whether the loss of the lock was the only reason for a cancellation."""
-        self._is_disarmed = True
-        return self._has_cancelled and self._task.uncancel() <= self._cancelling
 
 
 def checked_wait(timeout: object) -> float | None:

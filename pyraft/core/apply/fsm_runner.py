@@ -49,10 +49,18 @@ from .stoppable import stoppable
 
 if TYPE_CHECKING:
     from .events import Futures
+    from .waiting_reads import WaitingReads
 
 _log = logging.getLogger(__name__)
 
 DEFAULT_MAX_BATCH = Config().max_append_entries
+
+
+class _Callback:
+    """A function that ``Waiters`` calls in place of a signal."""
+
+    def __init__(self, call: Callable[[], None]) -> None:
+        self.set = call
 
 
 class FsmRunner:
@@ -76,6 +84,7 @@ class FsmRunner:
         stalled_at: The latest ``position`` at which the progress thread found this thread stuck.
         stops_at_capture: Whether the thread exits after the next capture of the state, so that a final snapshot
             covers every applied entry.
+        waiting_reads: The reads with a predicate, once there has been one.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
         on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
             raise.
@@ -119,6 +128,7 @@ class FsmRunner:
         self._restored_term = self._applied_term
         self.has_changed = restored is not None
         self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
+        self.waiting_reads: WaitingReads | None = None
         self.on_marker: Callable[[Log], None] = lambda log: None
         self.check_extensions: Callable[[Log], None] | None = None
         self.metrics = Metrics()
@@ -160,7 +170,7 @@ class FsmRunner:
         self._fsm_log = log
         self._on_progress = on_progress
         self._awaited: dict[int, IndexWaiters] = {}  # waiting caller threads, by index
-        self._waiters_lock = runtime.lock()  # taken only by caller threads, never by the server's
+        self._waiters_lock = runtime.lock()
         self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
 
@@ -257,18 +267,41 @@ class FsmRunner:
         Returns:
             False if the wait timed out, otherwise True.
         """
+        waiters = self._join_waiters(index)
+        try:
+            return waiters.wait_until(lambda: self.applied_index >= index or self.stopping, timeout)
+        finally:
+            self._leave_waiters(index, waiters)
+
+    def call_when_applied(self, index: int, call: Callable[[], None]) -> Callable[[], None]:
+        """Call ``call`` at least once when ``index`` is applied, and return a function that withdraws it.
+
+        It runs on this thread or on the FSM thread, and must not block.
+        """
+        waiters = self._join_waiters(index)
+        signal = _Callback(lambda: call() if self.applied_index >= index else None)
+        waiters.signals.append(signal)
+        signal.set()
+
+        def withdraw() -> None:
+            waiters.remove(signal)
+            self._leave_waiters(index, waiters)
+
+        return withdraw
+
+    def _join_waiters(self, index: int) -> IndexWaiters:
         new_waiters = IndexWaiters(self._runtime)
         # Register before the first check of the condition, so that the FSM thread's wake-up cannot be missed.
         with self._waiters_lock:
             waiters = self._awaited.setdefault(index, new_waiters)
             waiters.callers += 1
-        try:
-            return waiters.wait_until(lambda: self.applied_index >= index or self.stopping, timeout)
-        finally:
-            with self._waiters_lock:
-                waiters.callers -= 1
-                if not waiters.callers:
-                    self._awaited.pop(index, None)
+        return waiters
+
+    def _leave_waiters(self, index: int, waiters: IndexWaiters) -> None:
+        with self._waiters_lock:
+            waiters.callers -= 1
+            if not waiters.callers:
+                self._awaited.pop(index, None)
 
     def wake_waiting(self) -> None:
         """Wake all threads in ``wait_applied`` so that they check their condition again."""
@@ -340,9 +373,10 @@ class FsmRunner:
             NodeFailedError: If the FSM failed with a fatal error or the log cannot be read. The server must
                 stop.
         """
+        wake_at = None
         try:
             while not self.stopping:
-                event = self._inbox.take()
+                event = self._inbox.take(wake_at)
                 self.is_busy = True
                 if isinstance(event, Committed):
                     self._on_committed(event)
@@ -371,6 +405,7 @@ class FsmRunner:
                 self._on_progress()
                 if self._awaited:
                     self._wake_reached()
+                wake_at = self.waiting_reads.poll(self._restored_at) if self.waiting_reads else None
                 # Drop the reference to the event's futures. An unretrieved exception is reported only when
                 # its future is collected, and the next event may be hours away.
                 del event

@@ -13,6 +13,7 @@ from math import inf
 
 from ...config import Config
 from ...configuration import Server, Suffrage
+from ...futures import RaftFuture
 from ...messages import AppendEntriesRequest
 
 
@@ -25,6 +26,8 @@ class Leadership:
     Attributes:
         term: The term in which this leader was elected. Never changes.
         alive: False once the server has left the leader role.
+        first_index: The index of the term's first entry.
+        ended: Resolves as soon as ``alive`` is False.
         commit_index: The leader's commit index.
         turn: The number of events that the main thread has taken.
         silenced_turn: A turn in which the main thread was stuck. Until it ends, the leader sends nothing, so
@@ -51,6 +54,8 @@ class Leadership:
         "commit_index",
         "commit_s",
         "config",
+        "ended",
+        "first_index",
         "is_lease_revoked",
         "is_readable",
         "latest_request",
@@ -62,6 +67,9 @@ class Leadership:
         "term",
         "turn",
     )
+    # The leader role sets these before it publishes the object.
+    first_index: int
+    ended: RaftFuture[None]
 
     def __init__(self, term: int, commit_index: int, config: Config) -> None:
         self.term = term

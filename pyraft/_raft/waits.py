@@ -1,0 +1,112 @@
+"""The futures of ``Raft.read(until=...)``, ``Raft.when_applied`` and ``Raft.when_stopped``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any
+
+from ..core.apply.waiting_reads import WaitingReads
+from ..core.node import Node
+from ..core.read_index import StateRead, bind_fsm, require_value
+from ..errors import ConfigError, RaftError, ReadTimeoutError
+from ..futures import ImmediateFuture, RaftFuture
+
+
+class WaitingRead(RaftFuture[Any]):
+    """A read that is repeated until a predicate accepts its result."""
+
+    def __init__(
+        self, node: Node, function: Callable[..., Any], until: Callable[[Any], object], timeout: float | None
+    ) -> None:
+        """Validate the arguments, and submit the first read."""
+        context = node.context
+        super().__init__(context.runtime)
+        fsm = context.fsm.capabilities.fsm
+        if not callable(until):
+            raise ConfigError(
+                f"until must be a function that takes the result, such as bool, got {until!r:.80}"
+            )
+        self._node, self._read, self._until = node, bind_fsm(function, fsm), until
+        self._deadline = context.runtime.deadline(timeout)
+        self._awaiting: list[None] = []  # One item for each task, because they may run in different threads.
+        self._checked_type: type | None = None
+        first = StateRead(context.runtime, context.fsm, fsm, self._read_first)
+        first.function = getattr(function, "__qualname__", first.function)
+        first.add_done_callback(self._pass_on_failure)
+        self.add_waker(first.discard)
+        node.reader.submit(first, self._deadline)
+
+    def _pass_on_failure(self, first: Any) -> None:
+        if (error := first.exception()) is not None:
+            self.try_set_exception(error)
+
+    def _read_first(self) -> None:
+        self._attempt()
+        if self.done():
+            return
+        node, runner = self._node, self._node.context.fsm
+        if runner.waiting_reads is None:
+            runner.waiting_reads = WaitingReads(self._runtime, runner)
+        runner.waiting_reads.add(self, self._attempt)
+        text = f"read timed out on {node.id}: the predicate has accepted no result"
+        node.reader.watch(self, self._deadline, partial(ReadTimeoutError, text))
+
+    def _attempt(self) -> None:
+        """Read the state once. This runs on the FSM thread, for thousands of reads after each command."""
+        if self._is_done:
+            return
+        try:
+            result = self._read()
+            if type(result) is not self._checked_type:
+                self._checked_type = type(require_value(result))
+            verdict = self._until(result)
+            if not verdict:
+                return
+            require_value(verdict)  # A coroutine would always be true.
+        except BaseException as error:  # Includes SystemExit, which must not terminate the FSM thread.
+            self.try_set_exception(error)
+        else:
+            self.try_set_result(result)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self._awaiting.append(None)
+        try:
+            return (yield from super().__await__())
+        finally:
+            self._awaiting.pop()
+            if not self._awaiting and not self._is_done:
+                self.try_set_exception(
+                    RaftError("the read has ended, because the task that awaited it was canceled")
+                )
+
+
+def when_applied(node: Node, index: int, timeout: float | None) -> RaftFuture[None]:
+    """Return a future that resolves once the state machine of ``node`` has applied ``index``."""
+    context, fsm = node.context, node.context.fsm
+    if not isinstance(index, int):
+        raise ConfigError(f"index must be an integer, such as the index of a future, got {index!r:.80}")
+    deadline = context.runtime.deadline(timeout)
+    if fsm.applied_index >= index:
+        return ImmediateFuture(context.runtime, None)
+    future: RaftFuture[None] = RaftFuture(context.runtime)
+
+    def timed_out() -> TimeoutError:
+        return TimeoutError(
+            f"{node.id} did not apply index {index} in time (applied index: {fsm.applied_index})"
+        )
+
+    future.add_waker(fsm.call_when_applied(index, partial(context.notifier.resolve_now, future)))
+    node.reader.watch(future, deadline, timed_out)
+    return future
+
+
+def when_stopped(node: Node) -> RaftFuture[None]:
+    """Return a future that resolves once ``node`` has stopped, or fails with the error that stopped it."""
+    future: RaftFuture[None] = RaftFuture(node.context.runtime)
+    node.stopped_future.add_done_callback(
+        lambda _: (
+            future.try_set_result(None) if node.failure is None else future.try_set_exception(node.failure)
+        )
+    )
+    return future

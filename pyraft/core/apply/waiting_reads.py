@@ -1,0 +1,92 @@
+"""The reads that the FSM thread repeats after the state has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from ...futures import RaftFuture
+from ...runtime.threads import Runtime
+
+_FREE_SECONDS = 0.00005
+"""The duration of a pass below which a timer would cost more than it saves."""
+_PAUSE_FACTOR = 4
+"""The pause between two passes, as a multiple of a pass's duration."""
+_MAX_PAUSE_SECONDS = 0.5
+
+
+class _Runner(Protocol):
+    applied_index: int
+    calling: str | None
+    stopping: bool
+    retry_reads: Callable[[Sequence[RaftFuture[int]]], None]
+
+    def can_read_at(self, index: int) -> bool: ...
+
+    def wake(self) -> None: ...
+
+
+class WaitingReads:
+    """The reads whose predicates have accepted no result yet. FSM thread only, but any thread may end a read."""
+
+    def __init__(self, runtime: Runtime, runner: _Runner) -> None:
+        self._runtime = runtime
+        self._runner = runner
+        self._attempts: dict[int, Callable[[], None]] = {}
+        self._read_at = 0  # Every read has seen this index.
+        self._due_at: float | None = None
+        self._pass_seconds = self._passed_at = 0.0
+        self._asked_about = self._confirmed = 0  # The index of a restored snapshot, and a read index.
+
+    def __len__(self) -> int:
+        return len(self._attempts)
+
+    def add(self, future: RaftFuture[Any], attempt: Callable[[], None]) -> None:
+        """Call ``attempt``, which has just read the state, after changes of the state until ``future`` is done."""
+        if not self._attempts:
+            self._read_at, self._pass_seconds, self._due_at = self._runner.applied_index, 0.0, None
+        key = id(future)
+        self._attempts[key] = attempt
+        future.add_waker(lambda: self._attempts.__delitem__(key))
+
+    def poll(self, restored_at: int) -> float | None:
+        """Repeat the reads if that is due, and return when to call again if no event comes first."""
+        runner, index = self._runner, self._runner.applied_index
+        if index == self._read_at or not runner.can_read_at(index):
+            return None
+        if index == restored_at > self._confirmed:
+            self._confirm(restored_at)
+            return None
+        now = self._runtime.now()
+        if self._due_at is None:
+            self._due_at = now + self._pause(now)
+        if now < self._due_at:
+            return self._due_at
+        self._read_at, self._due_at, runner.calling = index, None, "read"
+        for attempt in list(self._attempts.values()):
+            if not runner.stopping:
+                attempt()
+        runner.calling, self._passed_at = None, self._runtime.now()
+        self._pass_seconds = self._passed_at - now
+        return None
+
+    def _pause(self, now: float) -> float:
+        """Return how long the reads yield to commands. The callers of the last batch need the GIL first."""
+        if self._pass_seconds < _FREE_SECONDS:
+            return 0.0
+        remaining = self._passed_at + _PAUSE_FACTOR * self._pass_seconds - now
+        return min(max(self._pass_seconds, remaining), _MAX_PAUSE_SECONDS)
+
+    def _confirm(self, restored_at: int) -> None:
+        """Ask for a read index, because a snapshot from ``Raft.restore`` may never be committed."""
+
+        def on_done(read: Any) -> None:
+            if read.exception() is None:
+                self._confirmed = max(self._confirmed, read.result())
+                self._runner.wake()
+
+        if self._asked_about != restored_at:
+            self._asked_about = restored_at
+            read: RaftFuture[int] = RaftFuture(self._runtime)
+            read.add_done_callback(on_done)
+            self._runner.retry_reads([read])
