@@ -30,7 +30,8 @@ class Leadership:
     def token(self) -> int:
         """The fencing token, which is fixed and rises from leader to leader.
 
-        Tokens also rise across a restore, but may fall after a recovery from quorum loss.
+        Tokens also rise across a restore, but may fall after a recovery from quorum loss. A new cluster
+        starts with low tokens, and passes those in a restored backup only with its next leader.
         """
         return self._token
 
@@ -104,9 +105,11 @@ class Leaderships:
         fsm, current = self._node.fsm, self._node.leadership
         if current is None or current.term <= self._yielded_term:
             return None
-        if current.term != self._watched_term:
+        # An idle FSM thread would never remove a call for an index that it has applied already.
+        if current.term != self._watched_term and fsm.applied_index < current.first_index:
+            withdraw = fsm.call_when_applied(current.first_index, self._waiters.notify)
+            current.ended.add_waker(withdraw)
             self._watched_term = current.term
-            fsm.call_when_applied(current.first_index, self._waiters.notify)
         # Check ``alive`` last. Once the term has ended, the entry at that index may be another leader's.
         return current if fsm.applied_index >= current.first_index and current.alive else None
 

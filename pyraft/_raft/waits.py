@@ -75,7 +75,8 @@ class WaitingRead(RaftFuture[Any]):
             return (yield from super().__await__())
         finally:
             self._awaiting.pop()
-            if not self._awaiting and not self._is_done:
+            # A forked child cannot wait, and must not run the parent's callbacks.
+            if not self._awaiting and not self._is_done and not self._runtime.is_forked():
                 self.try_set_exception(
                     RaftError("the read has ended, because the task that awaited it was canceled")
                 )

@@ -1,0 +1,175 @@
+"""No leadership starts on a stale state, and a waiting read misses no wake-up and sees only committed states."""
+
+from io import BytesIO
+
+import pytest
+
+from pyraft import RaftShutdownError
+from pyraft.configuration import Configuration
+from pyraft.core.state.leadership import Leadership
+from pyraft.runtime.limits import Limits
+from pyraft.snapshots import SnapshotMeta
+from tests.support.read_scripts import KEY, TIMEOUT
+from tests.support.simulated_restores import BACKUP, restore
+
+
+def lead(cluster, id):
+    """Return a list that receives each leadership of a server, with the value that its task starts on."""
+    server, started = cluster.servers[id], []
+
+    def run():
+        for leadership in server.raft.leaderships():
+            started.append((leadership, server.fsm.data.get(KEY)))
+
+    cluster.scheduler.spawn(f"{id}-task", run, server.group)
+    cluster.settle()
+    return started
+
+
+def wait_for(cluster, id, value, seconds=0.0):
+    def look(fsm):
+        if seconds:
+            cluster.scheduler.sleep(seconds)
+        return fsm.data.get(KEY)
+
+    read = cluster[id].read(look, until=lambda found: found == value)
+    cluster.settle()
+    return read
+
+
+def test_leadership_waits_for_the_earlier_terms_and_has_a_higher_token(script):
+    cluster = script()
+    [(old, _)], started = lead(cluster, "n1"), lead(cluster, "n2")
+    cluster.hold("n2-fsm")
+    cluster.write("n1")
+    assert not old.lost.done()
+    cluster.elect("n2", "n3")
+    assert old.lost.done()
+    assert not started
+    cluster.release("n2-fsm")
+    [(new, value)] = started
+    assert value == "v1"
+    assert new.token > old.token
+
+
+def test_term_that_ends_during_the_check_is_skipped(script, monkeypatch):
+    cluster = script()
+    leaderships, taken = cluster["n1"].leaderships(), []
+    cluster.pause_after_loading(monkeypatch, Leadership, "first_index", "n1-task")
+    cluster.scheduler.spawn("n1-task", lambda: taken.append(leaderships._take()))
+    cluster.settle()
+    cluster.elect("n2", "n3")
+    cluster.release("n1-task")
+    assert taken == [None]
+
+
+def test_term_that_ends_before_it_is_applied_leaves_nothing(script):
+    cluster = script()
+    started = lead(cluster, "n2")
+    cluster.hold("n2-fsm")
+    cluster.elect("n2", "n3")
+    cluster.elect("n3", "n1")
+    assert not cluster["n2"]._node.context.fsm._awaited
+    cluster.release("n2-fsm")
+    assert not started
+
+
+def test_polling_an_idle_leader_accumulates_nothing(script):
+    raft = script()["n1"]
+    next(raft.leaderships())
+    assert not raft._node.context.fsm._awaited
+
+
+def test_read_waits_across_an_election(script):
+    cluster = script()
+    reads = [wait_for(cluster, id, "v1") for id in cluster.servers]
+    cluster.elect("n2", "n3")
+    cluster.write("n2")
+    assert [read.result(0) for read in reads] == ["v1"] * 3
+
+
+def test_snapshot_without_a_later_entry_wakes_the_read(script):
+    cluster = script(trailing_logs=0)
+    cluster["n1"]._state.log.limits = Limits(recent_entries=1, chunk_entries=0)
+    read = wait_for(cluster, "n3", "v2")
+    cluster.hold("n1-repl-n3")
+    cluster.network.reset("n1:7000", "n3:7000")
+    cluster.settle()
+    cluster.write("n1")
+    index = cluster.write("n1")
+    cluster["n1"].snapshot().result(TIMEOUT)
+    cluster.settle()
+    cluster.finish()
+    assert read.result(5 * TIMEOUT) == "v2"
+    assert cluster["n3"].status().snapshot_index == cluster["n1"].last_index == index
+
+
+@pytest.mark.parametrize("id", ["n1", "n2"])
+def test_restore_wakes_the_read_only_once_it_is_committed(script, id):
+    cluster = script(5)
+    read = wait_for(cluster, id, "backup")
+    cluster.hold("n1-repl-n[345]")
+    restore(cluster.servers["n1"])
+    cluster.run_until(lambda: cluster.servers[id].fsm.data[KEY] == "backup", TIMEOUT / 2)
+    cluster.settle()
+    assert not read.done()
+    cluster.finish()
+    assert read.result(TIMEOUT) == "backup"
+
+
+def defer_a_pass(cluster, value):
+    """Return a slow read on n1 that has not seen the latest write, "v2", yet."""
+    read = wait_for(cluster, "n1", value, seconds=0.01)
+    cluster.scheduler.sleep(0.011)
+    cluster.write("n1")
+    cluster.scheduler.sleep(0.011)
+    cluster.write("n1")
+    assert not read.done()
+    return read
+
+
+def stage_a_restore(cluster, timeout):
+    cluster.hold("n1-fsm")
+    cluster["n1"].read(bool)  # The FSM thread handles this event while the restore is queued.
+    cluster.settle()
+    meta = SnapshotMeta("outside", 0, 1, Configuration(), 0, len(BACKUP))
+    cluster["n1"].restore(meta, BytesIO(BACKUP), timeout=timeout)
+    cluster.settle()
+    cluster.hold("n1-snap")
+    cluster.release("n1-fsm")
+    cluster.scheduler.sleep(0.1)
+    assert cluster.servers["n1"].fsm.data[KEY] == "backup"
+
+
+def test_deferred_pass_needs_no_further_event(script):
+    assert defer_a_pass(script(), "v2").result(0.1) == "v2"
+
+
+def test_new_read_does_not_cancel_a_deferred_pass(script):
+    cluster = script()
+    read = defer_a_pass(cluster, "v2")
+    wait_for(cluster, "n1", "never")
+    assert read.result(0.1) == "v2"
+
+
+def test_deferred_pass_runs_after_a_restore_is_rolled_back(script):
+    cluster = script()
+    exposed, read = wait_for(cluster, "n1", "backup"), defer_a_pass(cluster, "v2")
+    stage_a_restore(cluster, 0.01)
+    assert not read.done()
+    cluster.finish()
+    assert read.result(0.1) == "v2"
+    assert not exposed.done()
+
+
+def test_deferred_pass_does_not_see_a_restore_that_a_shutdown_leaves_staged(script):
+    cluster = script()
+    read = defer_a_pass(cluster, "backup")
+    stage_a_restore(cluster, None)
+    cluster.hold("n1-read")
+    cluster["n1"].shutdown()
+    cluster.settle()
+    cluster.release("n1-snap")
+    cluster.scheduler.sleep(0.1)
+    cluster.release("n1-read")
+    assert isinstance(read.exception(TIMEOUT), RaftShutdownError)
