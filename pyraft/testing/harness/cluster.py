@@ -86,6 +86,9 @@ class BaseCluster:
         self.limits = limits or Limits()
         self.real_seconds = 0.0
         self.make_fsm = fsm
+        factory = getattr(fsm, "func", fsm)  # It may be a ``partial``.
+        sources = getattr(factory, "__mro__", [factory])
+        self.scheduler.simulate_locks(getattr(source, "__module__", "") for source in sources)
         self.commands: list[Operation] = []
         self.restores: list[Restored] = []
         self.askers: list[SimTask] = []  # The tasks that make API calls on behalf of faults.

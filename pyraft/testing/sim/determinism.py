@@ -3,7 +3,7 @@
 Using any of them would make two runs of the same seed differ, or block a task without the scheduler's
 knowledge. While simulated tasks run, the functions listed in ``_PATCHES`` are replaced with guards. The
 guards allow calls from other threads, from ``logging``, from imports, from the simulator itself, and calls
-that the standard library makes for its own purposes.
+that the standard library makes for its own purposes. Application code may create locks, and gets simulated ones.
 
 A guard replaces an attribute of a module or class. Names bound earlier (``from time import time``) are also
 guarded in the module that defines the state machine, but not in the modules that it imports. The guards
@@ -39,6 +39,9 @@ class GuardedTask(Protocol):
     def killed(self) -> bool:
         """Whether the task's server has crashed."""
 
+    def new_lock(self, is_reentrant: bool) -> object:
+        """Return a lock that waits in virtual time."""
+
     def reject(self, message: str, label: str) -> None:
         """Raise a ``SimulationError`` with this message and label, unless the task has been killed."""
 
@@ -53,7 +56,7 @@ _BLOCKING_ADVICE = (
 )
 _THREADS_ADVICE = (
     "the scheduler cannot control real threads, locks or queues. Create them with the Runtime (spawn, "
-    "lock, signal, inbox); a state machine is called by a single thread and does not need them"
+    "lock, signal, inbox); a state machine may have locks, but no threads or queues"
 )
 _RANDOM_ADVICE = (
     "unseeded random numbers differ between runs. In a state machine, take them from the command or from a "
@@ -106,8 +109,9 @@ def _guard(name: str, original: Any, advice: str, applies: Callable[[tuple[Any, 
     @wraps(original)
     def guard(*args: Any, **kwargs: Any) -> Any:
         task = _task_by_thread.get(get_ident())
-        if task is not None and (applies is None or applies(args)):
-            _check_call(name, advice, task, sys._getframe(1))
+        is_guarded = task is not None and (applies is None or applies(args))
+        if task is not None and is_guarded and (lock := _intercept(name, advice, task, sys._getframe(1))):
+            return lock
         return original(*args, **kwargs)
 
     return guard
@@ -121,8 +125,8 @@ class _GuardedType:
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         task = _task_by_thread.get(get_ident())
-        if task is not None:
-            _check_call(self._name, self._advice, task, sys._getframe(1))
+        if task is not None and (lock := _intercept(self._name, self._advice, task, sys._getframe(1))):
+            return lock
         return self._original(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
@@ -144,19 +148,24 @@ class _GuardedType:
         return other | self._original
 
 
-def _check_call(name: str, advice: str, task: GuardedTask, caller: FrameType | None) -> None:
+def _intercept(name: str, advice: str, task: GuardedTask, caller: FrameType | None) -> object:
+    """Reject a call, return a simulated lock as its result, or return None to let it through."""
     while caller is not None and _module_name(caller).partition(".")[0] in _WRAPPER_MODULES:
         caller = caller.f_back
     if caller is None or _is_exempt(caller):
-        return
-    if name in ("threading.Lock", "threading.RLock") and _is_in_on_disk_fsm(caller):
-        return
+        return None
+    if name in ("threading.Lock", "threading.RLock"):
+        if not _module_name(caller).startswith("pyraft."):
+            return task.new_lock(name == "threading.RLock")
+        if _is_in_on_disk_fsm(caller):
+            return None
     if name == "threading.RLock" and _module_name(caller) == "pyraft.server.http.reads":
-        return  # The lock belongs to the future in ``QUERY_ABANDONED``, for which no thread waits.
+        return None  # The lock belongs to the future in ``QUERY_ABANDONED``, for which no thread waits.
     code = caller.f_code
     location = f"{code.co_filename}:{caller.f_lineno} in {code.co_name}"
     label = f"{name}() was called inside a simulation, at {code.co_filename}"
     task.reject(f"{name}() was called inside a simulation, at {location}: {advice}", label)
+    return None
 
 
 def _is_in_on_disk_fsm(frame: FrameType | None) -> bool:
@@ -227,19 +236,20 @@ _PATCHES: list[_Patch] = [
     *_make_patches(uuid, ["uuid1", "uuid4"], _RANDOM_ADVICE),
 ]
 _GUARD_BY_ID = {id(original): guard for owner, _, original, guard in _PATCHES if not isinstance(owner, type)}
+_LOCK_IDS = id(threading.Lock), id(threading.RLock)
 
 _lock = _thread.allocate_lock()
 _simulations = 0
 
 
-def find_imported_names(modules: Iterable[str]) -> list[_Patch]:
+def find_imported_names(modules: Iterable[str], only_locks: bool = False) -> list[_Patch]:
     """Return patches for the names in ``modules`` that ``from ... import`` bound to a guarded function."""
     return [
         (module, name, value, _GUARD_BY_ID[id(value)])
         for module in map(sys.modules.get, modules)
         if module is not None and not _is_stdlib_or_pyraft(module.__name__)
         for name, value in list(vars(module).items())
-        if id(value) in _GUARD_BY_ID
+        if id(value) in (_LOCK_IDS if only_locks else _GUARD_BY_ID)
     ]
 
 

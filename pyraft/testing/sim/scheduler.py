@@ -24,6 +24,7 @@ from typing import Any
 
 from .determinism import find_imported_names, install_guards, remove_guards
 from .line_preemption import IS_TRACED, line_preemption
+from .locks import ApplicationLock
 from .policies import Policy, RandomPolicy
 from .tasks import _MASK, DriverToken, Killed, SimTask, SimulationError, TaskGroup, _raise_in_thread
 from .threads import ThreadWorkerPool, fastest_worker_pool
@@ -247,6 +248,14 @@ class Scheduler:
         new = [name for name in names if name not in self._guarded_modules]
         self._guarded_modules += new
         self._imported_names = [*self._imported_names, *find_imported_names(new)]
+
+    def simulate_locks(self, modules: Iterable[str]) -> None:
+        """Like ``guard_modules``, but only for ``Lock`` and ``RLock``."""
+        self._imported_names = [*self._imported_names, *find_imported_names(modules, only_locks=True)]
+
+    def new_lock(self, is_reentrant: bool) -> ApplicationLock:
+        """Return a replacement for a ``threading.Lock`` or ``threading.RLock``."""
+        return ApplicationLock(self, is_reentrant)
 
     def record(self, *event: Any) -> None:
         """Record an event for failure reports."""

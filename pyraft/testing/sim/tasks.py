@@ -146,6 +146,10 @@ class SchedulerView(Protocol):
 
     def park(self, until: float | None = None) -> bool: ...
 
+    def wait_until(self, condition: Callable[[], object], until: float | None = None) -> bool: ...
+
+    def new_lock(self, is_reentrant: bool) -> object: ...
+
     def wake(self, task: SimTask) -> None: ...
 
     def fail(self, error: BaseException) -> None: ...
@@ -250,6 +254,10 @@ class SimTask(Task):
             if lines is not None:
                 lines.disable()
         return scheduler.task_ended(self)
+
+    def new_lock(self, is_reentrant: bool) -> object:
+        """Return a lock for application code."""
+        return self._scheduler.new_lock(is_reentrant)
 
     def reject(self, message: str, label: str) -> None:
         """Fail the simulation because the task made a call that cannot be simulated.

@@ -188,6 +188,9 @@ class _Carrier:
     def killed(self) -> bool:
         return self._running.killed
 
+    def new_lock(self, is_reentrant: bool) -> object:
+        return self._running.new_lock(is_reentrant)
+
     def reject(self, message: str, label: str) -> None:
         self._running.reject(message, label)
 

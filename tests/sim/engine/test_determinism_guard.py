@@ -45,8 +45,6 @@ FORBIDDEN_CALLS = {
     "time.monotonic": (lambda: time.monotonic(), "Runtime.now()"),
     "time.localtime": (lambda: time.localtime(), "log.appended_at"),
     "time.sleep": (lambda: time.sleep(0), "blocks the entire simulation"),
-    "threading.Lock": (lambda: threading.Lock().acquire(), "the Runtime (spawn, lock"),
-    "threading.RLock": (lambda: threading.Condition(), "the Runtime (spawn, lock"),
     "threading.Thread.start": (lambda: threading.Thread.start(OUTSIDE), "the Runtime (spawn, lock"),
     "threading.Event.wait": (lambda: OUTSIDE[3].wait(0), "blocks the entire simulation"),
     "queue.SimpleQueue": (lambda: queue.SimpleQueue(), "the Runtime (spawn, lock"),
