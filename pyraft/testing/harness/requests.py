@@ -19,13 +19,16 @@ from ...log import Log, LogType
 from ...raft import Raft
 from ..checkers.futures import ApiCallKind, _means_not_applied, leader_term, visible_commit
 from ..sim.server import SimServer
+from ..sim.tasks import TaskGroup
 from ..sim.violation import Violation
 from ..sim_kv import encode_command, kv_inside
 from .calls import ApiCall
 from .cluster import BaseCluster
+from .waits import WaitingApplication
 
 _LEADERLESS_SECONDS = 25.0  # A forwarded command without a timeout waits longer than this for a leader.
 _TIMEOUT_SLACK = 0.5  # virtual seconds
+_WAKE_SECONDS = 2.0  # This exceeds the longest pause between two passes of the waiting reads.
 
 
 class Requests:
@@ -44,6 +47,7 @@ class Requests:
         self._repeats = rng.random() < 0.3  # Equal commands must not be mistaken for each other.
         self._possible: Counter[bytes] = Counter()  # how often each command may be committed
         self._claimed: set[int] = set()  # the indexes that futures have reported
+        self._waiting: dict[TaskGroup, WaitingApplication] = {}
         self.padding = 0
         self.served_at = 0.0
         self.timeouts = [*[None] * 9, *(n * cluster.config.election_timeout for n in (0.02, 0.5, 3.0))]
@@ -80,6 +84,28 @@ class Requests:
             self._call(server, ApiCallKind.READ, lambda raft: raft.read_index(timeout))
         if leader_term(server) and self._rng.random() < 0.5:
             self._call(server, ApiCallKind.VERIFY, Raft.verify_leader)
+        if self._waiting:
+            self.wait(server)  # It may have restarted.
+
+    def wait(self, server: SimServer) -> None:
+        """Wait for leaderships, states and the stop of ``server``, until ``check_woken`` is called."""
+        if server.is_serving and server.group not in self._waiting:
+            read_seconds = self._rng.choice([0.0, 0.0005])
+            self._waiting[server.group] = WaitingApplication(self._cluster, server, read_seconds)
+
+    def check_woken(self) -> None:
+        """Raise a Violation if a wait has missed its wake-up in an idle cluster, and end the waits."""
+        cluster, waiting, self._waiting = self._cluster, self._waiting, {}
+        clients_wait, cluster.clients_wait = cluster.clients_wait, True
+        for group, application in waiting.items():
+            deadline = cluster.now + _WAKE_SECONDS
+            while missed := next(application.missed(), None):
+                if cluster.now > deadline:
+                    raise Violation("rest", f"the cluster is idle, but {missed} on {group.name} still waits")
+                cluster.scheduler.sleep(0.01)
+            if not group.dead:
+                application.close()
+        cluster.clients_wait = clients_wait
 
     def snapshot(self, server: SimServer) -> None:
         """Take a snapshot, which compacts the log."""

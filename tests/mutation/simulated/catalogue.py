@@ -29,6 +29,7 @@ from . import (
     replication,
     service_restores,
     snapshots,
+    waits,
     wakeups,
 )
 from .mutant import Mutant
@@ -42,6 +43,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *commitment.MUTANTS,
     *proposals.MUTANTS,
     *applying.MUTANTS,
+    *waits.MUTANTS,
     *wakeups.MUTANTS,
     *snapshots.MUTANTS,
     *membership.MUTANTS,

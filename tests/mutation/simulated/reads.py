@@ -124,7 +124,7 @@ MUTANTS = [
     Mutant(
         "reads-lost-during-failed-round",
         "core/read_index.py",
-        "            self._waiting = reads + self._waiting\n",
+        "            self._waiting = [read for read in reads if not read.future.done()] + self._waiting\n",
         "            self._waiting = reads\n",
         "a read that arrives while a round fails never finishes, not even at its deadline",
     ),

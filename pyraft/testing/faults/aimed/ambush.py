@@ -91,6 +91,10 @@ class Ambush(AimedFault):
         for server in cluster.servers.values():
             server.clock.drift(1.0 + MAX_DRIFT * rng.choice([-1, 0, 1]))
         victim = rng.choice([leader, *_others(cluster, leader) * 4])
+        # A waiting read makes the leader send commits sooner, so most runs must do without one.
+        if cluster.scheduler.random("waits").random() < 0.35:
+            for server in list(cluster.servers.values()):
+                self._requests.wait(server)
         # The first read opens the pipelines for direct reads, and the first forwarded command probes the leader.
         self._requests.read(leader)
         if rng.random() < 0.8:

@@ -40,6 +40,7 @@ class AimedFault(Fault):
             self._inject(self._settle())
             self._heal()
             self._settle()
+            self._requests.check_woken()
             self._requests.check_committed()
         except Violation as violation:
             cluster.scheduler.fail(violation)
