@@ -107,7 +107,7 @@ FORWARDING = Suite(
         (
             "forwarding-commit-is-not-requested",
             "core/rpc_handlers.py",
-            "bool(node.fsm.forwarded.placements) or ",
+            "node.fsm.forwarded.placements or ",
             "",
         ),
     ),
