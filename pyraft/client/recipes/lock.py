@@ -6,7 +6,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING
 
 from ...errors import (
     ClusterUnavailableError,
@@ -25,9 +24,6 @@ from ...store import commands
 from ...store.semaphores import Holder
 from ..reads import checked_max_age
 from .grants import AcquireFuture, GrantRequest, GrantTracker, Hold
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True, eq=False, slots=True)

@@ -24,7 +24,7 @@ class WaitingApplication:
         self._leaderships = self._raft.leaderships()
         self._led: dict[int, Leadership] = {}  # by term
         self._futures: dict[str, RaftFuture[Any]] = {}
-        self._visible = visible_commit(cluster, len(self._checker.committed) - 1)
+        self._visible = visible_commit(cluster, self._checker.observed)
         self._awaited, self._read_at = self._visible + 2, -1
         self._task = cluster.scheduler.spawn(f"user-{server.id}-waits", self._run, self._group)
 
