@@ -32,6 +32,14 @@ def test_reserved_ports_are_not_given_to_another_process():
     assert not set(own) & set(printed(OTHER, own[0]))
 
 
+def test_every_user_can_open_the_lock_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+
+    printed(f"import os; os.umask(0o077){OTHER}", free_ports(3)[0])
+
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o666]
+
+
 def test_consecutive_range_restarts_after_a_port_in_use(monkeypatch):
     own = free_ports(5)
     monkeypatch.setattr(ports, "_numbers", itertools.count(own[0] - PORTS.start))

@@ -17,9 +17,25 @@ PORTS = range(10_000, 25_000)
 
 _numbers = itertools.count(os.getpid() * 7919)  # test processes start far apart
 
+
+def _open_claims() -> int:
+    """Open the file that all users share, as they share the ports.
+
+    A file for each user ID would not separate them anyway, because every user is 0 in a user namespace.
+    """
+    path = Path(tempfile.gettempdir(), "pyraft-ports")
+    umask = os.umask(0)
+    try:
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+    except FileExistsError:  # In /tmp, Linux may refuse O_CREAT for another user's file.
+        return os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+    finally:
+        os.umask(umask)
+
+
 # Each port is reserved by locking one byte of this file. The locks are released when the process exits or
 # closes any descriptor of the file.
-_claims = os.open(Path(tempfile.gettempdir(), f"pyraft-ports-{os.getuid()}"), os.O_RDWR | os.O_CREAT, 0o600)
+_claims = _open_claims()
 
 
 def free_ports(count: int) -> list[int]:
