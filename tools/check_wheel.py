@@ -38,12 +38,12 @@ def main() -> None:
         run([sys.executable, "-m", "mypy", *options, program.name], cwd=elsewhere)
 
 
-def build(folder: Path) -> tuple[Path, Path]:
+def build(folder: Path, source: Path = PROJECT) -> tuple[Path, Path]:
     """Build the sdist and the wheel in ``folder``, and return their paths."""
     # The wheel is built from the source distribution, which verifies that too. No build isolation is
     # needed, because the dev extra provides the build dependencies.
     step("build")
-    run([sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, PROJECT], quiet=True)
+    run([sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, source], quiet=True)
     (sdist,) = folder.glob("*.tar.gz")
     (wheel,) = folder.glob("*.whl")
     check_contents(wheel)

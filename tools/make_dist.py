@@ -6,10 +6,12 @@ Run: python tools/make_dist.py
 from __future__ import annotations
 
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 
 from check_wheel import PROJECT, build, install, run, step
+from readme_links import pin_links, repository_url
 
 DIST = PROJECT / "dist"
 
@@ -20,7 +22,7 @@ def main() -> None:
             earlier.unlink()
     with tempfile.TemporaryDirectory(prefix="pyraft-dist-") as folder:
         scratch = Path(folder)
-        sdist, wheel = build(scratch)
+        sdist, wheel = build(scratch, release_source(scratch / "source"))
 
         # twine is not in the dev extra, because it has many dependencies and only a release needs it.
         step("check the metadata")
@@ -34,6 +36,23 @@ def main() -> None:
         for package in (sdist, wheel):
             shutil.copy(package, DIST)
             step(f"wrote dist/{package.name}")
+
+
+def release_source(folder: Path) -> Path:
+    """Return the tree to build: a copy in ``folder`` with absolute links, if the repository's URL is known."""
+    repository = repository_url(PROJECT)
+    if repository is None:
+        step("warning: the links in README.md will not work on PyPI. Add the repository's url to setup.cfg")
+        return PROJECT
+    # Copying through an sdist leaves out environments and whatever else the checkout has accumulated.
+    run([sys.executable, "-m", "build", "--sdist", "--no-isolation", "--outdir", folder, PROJECT], quiet=True)
+    (sdist,) = folder.glob("*.tar.gz")
+    run(["tar", "-xzf", sdist], cwd=folder)
+    source = folder / sdist.name.removesuffix(".tar.gz")
+    tag = f"v{source.name.rpartition('-')[2]}"
+    step(f"point the links in README.md to {tag} of {repository}")
+    pin_links(source, repository, tag)
+    return source
 
 
 def try_package(package: Path, venv: Path) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from pyraft import __version__
 from tests.support.project import PROJECT
+from tools.readme_links import pin_links, repository_url
 
 HEADINGS = re.findall(r"^## (.*)", (PROJECT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
 
@@ -56,3 +57,50 @@ def test_a_tag_must_name_the_version_of_a_release(tmp_path, version, tag, error)
 
     assert done.returncode == (1 if error else 0)
     assert error in done.stderr
+
+
+def pinned(project, text):
+    (project / "docs").symlink_to(PROJECT / "docs")
+    (project / "README.md").write_text(text)
+    pin_links(project, "URL", "v1")
+    return (project / "README.md").read_text()
+
+
+@pytest.mark.parametrize("form", ["[`a`]({})", '![a\nb]({} "title")', "[a]: {}", '<img src="{}">'])
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [
+        ("./docs/index.md#top", "URL/blob/v1/docs/index.md#top"),
+        ("docs/", "URL/tree/v1/docs"),
+        ("docs/images/dashboard.png", "URL/raw/v1/docs/images/dashboard.png"),
+        ("https://example.org/a", "https://example.org/a"),
+        ("#top", "#top"),
+    ],
+)
+def test_relative_links_outside_code_point_to_the_tag(tmp_path, form, target, expected):
+    text = f"```python\ncalls[0](docs)  # `\n```\n{form}\n`calls[0](docs)`"
+
+    assert pinned(tmp_path, text.format(target)) == text.format(expected)
+
+
+def test_a_broken_link_stops_the_release(tmp_path):
+    with pytest.raises(SystemExit, match="links to missing"):
+        pinned(tmp_path, "[a](missing)")
+
+
+@pytest.mark.parametrize(
+    ("workflow", "setting", "expected"),
+    [
+        ("a/b", "url = https://example.org/c/d", "https://example.org/a/b"),
+        ("", "url = https://example.org/c/d.git/", "https://example.org/c/d"),
+        ("", "", None),
+    ],
+)
+def test_the_repository_comes_from_the_workflow_or_setup_cfg(
+    tmp_path, monkeypatch, workflow, setting, expected
+):
+    monkeypatch.setenv("GITHUB_SERVER_URL", "https://example.org")
+    monkeypatch.setenv("GITHUB_REPOSITORY", workflow)
+    (tmp_path / "setup.cfg").write_text(f"[metadata]\n{setting}")
+
+    assert repository_url(tmp_path) == expected
