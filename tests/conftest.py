@@ -33,6 +33,12 @@ def upgraded_cluster(monkeypatch):
     monkeypatch.setattr("pyraft.raft.RaftInternals.is_founder", False)
 
 
+@pytest.fixture
+def plain_fsync(monkeypatch):
+    """Make pyraft sync with ``os.fsync`` on macOS too, so that a test can intercept the call."""
+    monkeypatch.delattr("fcntl.F_FULLFSYNC", raising=False)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """Suspend garbage collection while the tests are imported, because almost every new object stays alive."""

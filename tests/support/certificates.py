@@ -10,6 +10,8 @@ from pyraft.transport import Tls
 
 def make_tls(home: Path, name: str, days: int = 2) -> Tls:
     """Create a CA and a certificate for 127.0.0.1 and localhost. Skip the test if openssl is missing."""
+    if _openssl("version").startswith(b"LibreSSL"):
+        pytest.skip("needs OpenSSL's default certificate extensions, but openssl is LibreSSL, as on macOS")
     ec = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     ca = ["-keyout", f"{home}/ca.key", "-out", f"{home}/ca.pem", "-subj", f"/CN={name}"]
     _openssl("req", "-x509", *ec, *ca, "-days", str(days), "-addext", "keyUsage=critical,keyCertSign")
@@ -28,8 +30,8 @@ def sign(home: Path, file: str, days: int) -> None:
     )
 
 
-def _openssl(*arguments: str) -> None:
+def _openssl(*arguments: str) -> bytes:
     try:
-        subprocess.run(["openssl", *arguments], check=True, capture_output=True, timeout=60)
+        return subprocess.run(["openssl", *arguments], check=True, capture_output=True, timeout=60).stdout
     except FileNotFoundError:
         pytest.skip("needs the openssl command")

@@ -6,6 +6,7 @@ import fcntl
 import itertools
 import os
 import random
+import sys
 
 import pytest
 
@@ -110,6 +111,7 @@ def test_oversized_record_does_not_fit(path):
     file.close()
 
 
+@pytest.mark.skipif(sys.platform == "darwin", reason="on macOS, the journal uses F_FULLFSYNC instead")
 def test_sync_journal_is_opened_with_o_dsync(path):
     for sync in (True, False):
         file = Journal(path, IDENTITY, 1, sync)

@@ -18,6 +18,8 @@ from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import SqliteFSM
 from pyraft.transport import InmemNetwork, InmemTransport
 
+pytestmark = pytest.mark.usefixtures("plain_fsync")
+
 DATABASE = "state-1.sqlite"
 MERGED_BYTES = 2 << 20  # A commit of this size merges the WAL into the database.
 

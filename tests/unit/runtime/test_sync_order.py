@@ -22,6 +22,8 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.simulated_ledger import Ledger, rows
 from tests.support.state_machines import Counter
 
+pytestmark = pytest.mark.usefixtures("plain_fsync")
+
 MEMBERS = Configuration.of_voters({"n1": "n1"})
 
 

@@ -37,7 +37,7 @@ GOLDEN = Path(__file__).parent / "golden"
 
 
 @pytest.fixture(autouse=True)
-def no_syncing(monkeypatch):
+def no_syncing(monkeypatch, plain_fsync):
     """Skip fsync for speed. Durability is tested in test_file_store_crashes.py."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
@@ -447,10 +447,10 @@ def test_many_small_writes_are_concatenated(store):
 
 
 def test_abandoned_sink_closes_its_file(store):
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     for _ in range(3):
         begin(store)
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/dev/fd")) == before
 
 
 def test_forked_child_can_read_but_not_write(store, home):

@@ -47,7 +47,9 @@ class Disk:
             self._watching = False
             try:
                 if name == "fsync":
-                    self._sync(Path(os.readlink(f"/proc/self/fd/{args[0]}")))
+                    for path in (self._root, *self._root.rglob("*")):
+                        if os.path.samestat(path.stat(), os.fstat(args[0])):
+                            self._sync(path)
                 result = self._real[name](*args, **kwargs)
                 if name == "mkdir" or (name == "open" and args[1] & os.O_CREAT):
                     inode = os.stat(args[0]).st_ino  # inodes can be reused
@@ -117,7 +119,7 @@ def contents(path):
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch):
+def quick(monkeypatch, plain_fsync):
     monkeypatch.setattr(os, "fsync", lambda fd: None)  # Disk records what would be synced
     monkeypatch.setattr(file_sink, "PIECE_BYTES", 200)
 
