@@ -30,54 +30,75 @@ _SLOW_WRITE = 10 * MAX_BATCH_DELAY
 _SLOW_CALLERS = 0.003, 0.001
 
 
-class _Awaited(Enum):
+class _State(Enum):
+    IDLE = auto()
     READS = auto()
     COMMIT = auto()
+    RESULTS = auto()  # The previous batch is committed, and the FSM is applying it.
+    INBOX = auto()  # Only the events that have already arrived go first.
+    FLUSHED = auto()  # The wait for the previous batch was cut short, and must not start again.
     CALLERS = auto()
+
+
+# These are read for every batch, so the enum lookups are cached.
+_IDLE, _CALLERS = _State.IDLE, _State.CALLERS
+_AWAITING_PROGRESS = (_State.COMMIT, _State.RESULTS)
+_AWAITING_PREVIOUS = (*_AWAITING_PROGRESS, _State.INBOX)
+_COMMIT_WAS_AWAITED = (*_AWAITING_PREVIOUS, _State.FLUSHED)
 
 
 class BatchDelay:
     """The wait before the next batch, during one term of leadership.
 
     Attributes:
-        ends_at: When to call ``should_wait`` again if no notification arrives, or infinity.
-        has_backlog: Whether commands were waiting when the previous write ended, and do not wait for its results.
+        ends_at: When to call ``try_start_batch`` again if no notification arrives, or infinity. Read-only.
     """
 
     def __init__(self, node: NodeContext, leadership: Leadership, inflight: InflightList) -> None:
         self._node = node
         self._leadership = leadership
         self._inflight = inflight
-        self._awaited: _Awaited | None = None
+        self._state = _IDLE
         self._written_at = 0.0
         self._write_seconds = deque([0.0], maxlen=2)  # of the latest writes
         self.ends_at = inf
-        self.has_backlog = False
+        # Whether commands were waiting when the previous write ended, and do not wait for its results.
+        self._has_backlog = False
 
     @property
     def awaits_commit(self) -> bool:
-        return self._awaited is _Awaited.COMMIT
+        return self._state in _AWAITING_PREVIOUS
 
-    def should_wait(self) -> bool:
-        """Apply the rule. If this returns True, a notification or ``ends_at`` prompts the next call."""
-        node, awaited = self._node, self._awaited
-        self.stop()
-        if awaited is _Awaited.CALLERS or not (len(node.proposals) or node.forwarded_requests):
-            return False
-        return (
+    def try_start_batch(self) -> bool:
+        """End the current wait, and start the next one that applies.
+
+        Returns:
+            Whether the batch is due. Otherwise, a notification or ``ends_at`` prompts the next call.
+        """
+        node, ended = self._node, self._state
+        self._end_wait()
+        may_wait = ended is not _CALLERS and (len(node.proposals) or node.forwarded_requests)
+        if may_wait and (
             self._wait_for_reads()
-            or (awaited is not _Awaited.COMMIT and self._wait_for_commit())
+            or (ended not in _COMMIT_WAS_AWAITED and self._wait_for_commit())
             or self._wait_for_callers()
-        )
+        ):
+            return False
+        self._has_backlog = False
+        return True
 
-    def stop(self) -> None:
-        """End the current wait. If callers took unusually long, ask the runtime to wake more at a time."""
-        if self._awaited is _Awaited.CALLERS:
-            node = self._node
-            elapsed = MAX_BATCH_DELAY - (self.ends_at - node.runtime.now())
-            if elapsed > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):
-                node.runtime.hurry_callers()
-        self._awaited, self.ends_at = None, inf
+    def flush(self) -> None:
+        """Stop waiting for the previous batch. Call ``try_start_batch`` next; the other waits still apply."""
+        self._state, self.ends_at = _State.FLUSHED, inf
+
+    def cancel(self) -> None:
+        """End the current wait and forget the backlog, because no batch can be written for now."""
+        self._end_wait()
+        self._has_backlog = False
+
+    def on_backlog(self) -> None:
+        """Record that commands are still waiting after a batch."""
+        self._has_backlog = True
 
     def on_written(self, seconds: float) -> None:
         """Record that a write of the log has just ended."""
@@ -86,17 +107,26 @@ class BatchDelay:
 
     def on_acknowledged(self) -> None:
         """End a wait for the commit if nothing is in flight anymore."""
-        if self.ends_at == inf or not self.awaits_commit or self._inflight.in_flight:
+        if self._state not in _AWAITING_PROGRESS or self._inflight.in_flight:
             return
         fsm, channel, commit = self._node.fsm, self._node.proposals.channel, self._node.state.commit_index
         if 2 * (commit - fsm.applied_index) * fsm.pace.entry_seconds > min(self._write_seconds):
             self._resume_after_inbox()
             return
         # Let the callers of the committed batch join this one. Otherwise two groups would take turns forever.
-        self.has_backlog = False
+        self._state, self._has_backlog = _State.RESULTS, False
         channel.clear()  # The FSM thread notifies when it makes progress, and so does the next command.
         if fsm.applied_index >= commit:
             channel.poke()
+
+    def _end_wait(self) -> None:
+        """End the current wait. If callers took unusually long, ask the runtime to wake more at a time."""
+        if self._state is _CALLERS:
+            node = self._node
+            elapsed = MAX_BATCH_DELAY - (self.ends_at - node.runtime.now())
+            if elapsed > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):
+                node.runtime.hurry_callers()
+        self._state, self.ends_at = _IDLE, inf
 
     # Each of the three steps starts its wait if that applies, and returns whether it did.
 
@@ -105,7 +135,7 @@ class BatchDelay:
         ends_at = self._written_at + MAX_BATCH_DELAY
         if self._write_seconds[-1] <= _SLOW_WRITE or self._node.runtime.now() >= ends_at:
             return False
-        self._awaited, self.ends_at = _Awaited.READS, ends_at
+        self._state, self.ends_at = _State.READS, ends_at
         return True
 
     def _wait_for_commit(self) -> bool:
@@ -113,7 +143,7 @@ class BatchDelay:
         if not self._inflight.in_flight:
             return False
         write_s = min(self._write_seconds)  # A single slow write does not predict the next one.
-        self._awaited, self.ends_at = _Awaited.COMMIT, self._written_at + 2 * write_s
+        self._state, self.ends_at = _State.COMMIT, self._written_at + 2 * write_s
         if (
             self._node.runtime.now() >= self.ends_at
             or not self._is_quorum_within(write_s)
@@ -129,18 +159,18 @@ class BatchDelay:
         compete with them while they are woken one by one.
         """
         node, config = self._node, self._node.config
-        if self.has_backlog or not len(node.proposals):
+        if self._has_backlog or not len(node.proposals):
             return False
         if node.proposals.has_at_least(config.max_append_entries, config.max_append_bytes):
             return False
         if not node.runtime.after_callers(node.proposals.channel.insist):
             return False
-        self._awaited, self.ends_at = _Awaited.CALLERS, node.runtime.now() + MAX_BATCH_DELAY
+        self._state, self.ends_at = _CALLERS, node.runtime.now() + MAX_BATCH_DELAY
         return True
 
     def _resume_after_inbox(self) -> None:
         """Let the events that have already arrived go first, such as acknowledgments and forwarded commands."""
-        self.ends_at = inf
+        self._state, self.ends_at = _State.INBOX, inf
         self._node.proposals.channel.insist()
 
     def _is_quorum_within(self, seconds: float) -> bool:

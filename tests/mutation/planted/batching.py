@@ -21,13 +21,13 @@ BATCH_DELAY = Suite(
         (
             "batch-delay-restarts",
             "core/leader/batch_delay.py",
-            "if awaited is _Awaited.CALLERS or not",
-            "if not",
+            "ended is not _CALLERS and (",
+            "(",
         ),
         (
             "batch-delay-despite-backlog",
             "core/leader/batch_delay.py",
-            "if self.has_backlog or not",
+            "if self._has_backlog or not",
             "if not",
         ),
         (
@@ -51,8 +51,8 @@ BATCH_DELAY = Suite(
         (
             "batch-delay-clears-notify-flag",
             "core/leader/append.py",
-            "        elif self.batch_delay.should_wait():\n",
-            "        elif self.batch_delay.should_wait():\n            node.proposals.channel.clear()\n",
+            "        elif not self.batch_delay.try_start_batch():\n",
+            "        elif not self.batch_delay.try_start_batch():\n            node.proposals.channel.clear()\n",
         ),
         (
             "append-after-quorum-loss",

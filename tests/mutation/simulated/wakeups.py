@@ -66,7 +66,7 @@ MUTANTS = [
         "        if len(node.proposals) or node.forwarded_requests:\n"
         "            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are "
         "handled first\n"
-        "            self.batch_delay.has_backlog = True\n",
+        "            self.batch_delay.on_backlog()\n",
         "",
         "the leader takes one batch per wake-up, so it must notify itself if proposals remain",
         # While entries are applied, the FSM's own notifications would hide the lost one.
