@@ -5,9 +5,7 @@ The FSM thread then decides each outcome from the entries that it applies (apply
 commands in order: only one request is without a response at a time, and nothing is sent in a new term until the
 fate of every command of an earlier term is settled.
 
-The leader responds when it begins a write, so the next request would wait for that whole write and shut out the
-commands that arrive meanwhile. On the leader itself, those commands join the waiting request. A follower instead
-delays its request until about the end of the write.
+gathering.py estimates how long a request should collect commands.
 
 A request is a header, the sizes of each command's data and extensions, and their bytes. Receivers ignore trailing
 bytes in requests and responses.
@@ -31,16 +29,13 @@ from ..state.events import CommandsForwarded
 from .admission import Admission
 from .duplicates import DuplicateFilter
 from .forwarder import Batch, Forwarder, Pending
+from .gathering import GatherEstimate
 
 _REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of commands
 _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands appended, max_command_bytes
 _SIZES_BYTES = 8  # per command
 _MAX_BATCH_DELAY = 0.01  # seconds
 _FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
-_MAX_GATHER_WRITES, _MAX_GATHER_SECONDS = 4, 0.25
-"""The longest that a request collects commands. Behind a stuck write, later ones can still fail as not applied."""
-_GATHER_SHARE = 0.75
-"""The part of a write for which a follower collects commands. The rest allows for an error in the estimate."""
 _OVERLOADED = "the cluster is overloaded: the timeout cannot be met. Nothing was changed; retry later"
 _GRACE_SECONDS = 0.25
 """The longest that a new command keeps its place against the estimate, which one slow command may have inflated."""
@@ -91,10 +86,7 @@ class CommandForwarder(Forwarder[Command]):
         self._number = 0  # of the latest request
         self._unanswered: _Request | None = None
         self._must_query = False  # whether the RPC for the unanswered request has failed
-        self._gather_s = 0.0  # the pause between the latest response and the next request
-        self._uninterrupted = (
-            0  # the requests in a row whose entries directly followed those of the previous one
-        )
+        self._gathering = GatherEstimate(node)
 
     # -- sending --
 
@@ -171,8 +163,7 @@ class CommandForwarder(Forwarder[Command]):
         """
         batch, offered, config = request.batch, request.offered, self._node.config
         assert offered is not None
-        seconds = min(_MAX_GATHER_WRITES * self._node.metrics.log_write_latest_seconds, _MAX_GATHER_SECONDS)
-        if self._node.runtime.now() < request.sent_at + seconds:
+        if self._gathering.is_still_open(request.sent_at):
             count = len(offered) + self._admit(batch.term, len(offered))
             self._extend(batch, count, config.max_append_bytes)
             offered.extend(_contents(batch.proposals[len(offered) :]))
@@ -191,20 +182,12 @@ class CommandForwarder(Forwarder[Command]):
 
     def _gather_after(self, request: _Request) -> None:
         """Delay the next request while the leader writes this one. The results of this one end the delay."""
-        batch, config, now = request.batch, self._node.config, self._node.runtime.now()
-        write_s = self._node.metrics.log_write_latest_seconds
+        batch, now = request.batch, self._node.runtime.now()
         self._round_trip_s = min(self._round_trip_s, now - request.sent_at)
-        if 2 * len(batch.proposals) >= config.max_append_entries or 2 * batch.size >= config.max_append_bytes:
-            seconds = 0.0  # Little more would fit, so a delay could only cost throughput.
-        elif self._uninterrupted > 1 and self._round_trip_s < write_s:
-            # No other member is writing, so there is no batch to miss. Wait for the results and for their callers.
-            seconds = _MAX_GATHER_WRITES * write_s
-        else:
-            # Be in time for the next batch. Without the limit of one write, a missed batch would cause the next miss.
-            waited = self._gather_s + now - request.sent_at - self._round_trip_s
-            seconds = _GATHER_SHARE * min(waited, write_s)
-        self._gather_s = min(seconds, _MAX_GATHER_SECONDS)
-        self._not_before = now + self._gather_s
+        self._gathering.on_appended(
+            len(batch.proposals), batch.size, request.sent_at, now, self._round_trip_s
+        )
+        self._not_before = now + self._gathering.delay_s
 
     def _admit(self, term: int, offered: int = 0) -> int:
         """Return how many waiting commands to send now, after failing those among them that would be too late.
@@ -272,7 +255,7 @@ class CommandForwarder(Forwarder[Command]):
         if error is None and len(response.result()) >= _RESPONSE.size:
             is_leader, first, count, limit = _RESPONSE.unpack_from(response.result())
             if is_leader or not is_query:  # A former leader no longer knows what it appended.
-                self._uninterrupted = self._uninterrupted + 1 if first == self._last_index + 1 else 0
+                self._gathering.on_response(follows_previous=first == self._last_index + 1)
                 self._place(request, first, count, limit if is_leader else None)
                 if count:
                     self._gather_after(request)
@@ -311,7 +294,7 @@ class CommandForwarder(Forwarder[Command]):
         # A response may have arrived meanwhile. What it rejected is queued already, and must not be queued twice.
         if batch in self._in_flight:
             self._finish(batch, [batch.proposals[i] for i in retries if i < len(batch.proposals)])
-        if self._gather_s and not self._in_flight:
+        if self._gathering.delay_s and not self._in_flight:
             self._end_backoff()  # The write that ``_gather_after`` waits for has ended.
 
     def _ask(self, leader: Server, request: bytes, seconds: float) -> RaftFuture[bytes]:

@@ -1,0 +1,54 @@
+"""The estimate of how long a forwarded request should collect commands. Safety does not depend on it.
+
+The leader responds when it begins a write, so the next request would wait for that whole write and shut out the
+commands that arrive meanwhile. On the leader itself, those commands join the waiting request. A follower instead
+delays its request until about the end of the write.
+
+Forwarder thread only.
+"""
+
+from __future__ import annotations
+
+from ..context import NodeContext
+
+_MAX_GATHER_WRITES, _MAX_GATHER_SECONDS = 4, 0.25
+"""The longest that a request collects commands. Behind a stuck write, later ones can still fail as not applied."""
+_GATHER_SHARE = 0.75
+"""The part of a write for which a follower collects commands. The rest allows for an error in the estimate."""
+
+
+class GatherEstimate:
+    """The timing of this server's requests relative to the leader's writes.
+
+    Attributes:
+        delay_s: The pause between the latest response and the next request. Read-only.
+    """
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+        # The requests in a row whose entries directly followed those of the previous one.
+        self._uninterrupted = 0
+        self.delay_s = 0.0
+
+    def is_still_open(self, sent_at: float) -> bool:
+        """Return whether more commands may join the request that this server sent to itself at ``sent_at``."""
+        seconds = min(_MAX_GATHER_WRITES * self._node.metrics.log_write_latest_seconds, _MAX_GATHER_SECONDS)
+        return self._node.runtime.now() < sent_at + seconds
+
+    def on_response(self, follows_previous: bool) -> None:
+        """Record whether the entries of a request directly follow those of the previous request."""
+        self._uninterrupted = self._uninterrupted + 1 if follows_previous else 0
+
+    def on_appended(self, count: int, size: int, sent_at: float, now: float, round_trip_s: float) -> None:
+        """Update ``delay_s`` now that the leader is writing ``count`` commands from a request of ``size`` bytes."""
+        config, write_s = self._node.config, self._node.metrics.log_write_latest_seconds
+        if 2 * count >= config.max_append_entries or 2 * size >= config.max_append_bytes:
+            seconds = 0.0  # Little more would fit, so a delay could only cost throughput.
+        elif self._uninterrupted > 1 and round_trip_s < write_s:
+            # No other member is writing, so there is no batch to miss. Wait for the results and for their callers.
+            seconds = _MAX_GATHER_WRITES * write_s
+        else:
+            # Be in time for the next batch. Without the limit of one write, a missed batch would cause the next miss.
+            waited = self.delay_s + now - sent_at - round_trip_s
+            seconds = _GATHER_SHARE * min(waited, write_s)
+        self.delay_s = min(seconds, _MAX_GATHER_SECONDS)
