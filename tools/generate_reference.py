@@ -108,7 +108,7 @@ TOPICS = {
     "State machines": ["fsm", "log"],
     "Futures": ["futures"],
     "Settings and membership": ["config", "configuration"],
-    "Status and events": ["status", "observers", "core"],
+    "Status and events": ["status", "observers", "core", "_raft"],
     "Bootstrap and recovery": ["raft", "recovery"],
     "Storage": ["logstore", "snapshots"],
     "Ready-made state machines": ["store"],

@@ -1,8 +1,8 @@
-"""The futures of ``Raft.read(until=...)``, ``Raft.when_applied`` and ``Raft.when_stopped``."""
+"""Support for the callers of ``Raft`` that wait for a state, an index, a barrier or the server's stop."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from functools import partial
 from typing import Any
 
@@ -10,7 +10,7 @@ from ..core.apply.waiting_reads import WaitingReads
 from ..core.node import Node
 from ..core.read_index import StateRead, bind_fsm, require_value
 from ..errors import ConfigError, RaftError, ReadTimeoutError
-from ..futures import ImmediateFuture, RaftFuture
+from ..futures import ImmediateFuture, IndexFuture, RaftFuture
 
 
 class WaitingRead(RaftFuture[Any]):
@@ -111,3 +111,15 @@ def when_stopped(node: Node) -> RaftFuture[None]:
         )
     )
     return future
+
+
+class BarrierFuture(IndexFuture[Any]):
+    """A future that resolves to the log index of the barrier entry."""
+
+    def try_set_result(self, value: Any) -> bool:
+        return super().try_set_result(self._index)
+
+
+async def keep_loop_awake(sleep: Callable[[float], Awaitable[None]]) -> None:
+    while True:
+        await sleep(0.25)

@@ -57,9 +57,9 @@ MUTANTS = [
     Mutant(
         "extensions-missing-from-command-limit",
         "raft.py",
-        "            data, extensions = _as_bytes(data), _as_bytes(extensions)\n"
+        "            data, extensions = as_bytes(data), as_bytes(extensions)\n"
         "        if len(data) + len(extensions) > self._config.max_command_bytes:\n",
-        "            data, extensions = _as_bytes(data), _as_bytes(extensions)\n"
+        "            data, extensions = as_bytes(data), as_bytes(extensions)\n"
         "        if len(data) > self._config.max_command_bytes:\n",
         "an entry that exceeds max_command_bytes may be too large for the transport",
     ),

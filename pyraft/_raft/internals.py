@@ -1,0 +1,239 @@
+"""The access of ``pyraft.server`` to the private parts of a ``Raft``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, BinaryIO, Protocol
+
+from ..configuration import Configuration, Server
+from ..core.forwarding.admission import Admission
+from ..core.forwarding.commands import Command
+from ..core.node import Node
+from ..core.rules.membership import MembershipChange
+from ..core.services import NodeServices
+from ..core.state.events import (
+    ClusterSearchFinished,
+)
+from ..core.state.node_state import NodeState
+from ..core.state.proposals import ProposalQueue
+from ..errors import (
+    RaftError,
+    RaftShutdownError,
+)
+from ..futures import (
+    ApplyFuture,
+    IndexFuture,
+    RaftFuture,
+    SnapshotFuture,
+)
+from ..log import COMMAND, LogType
+from ..runtime.threads import Runtime
+from ..snapshots.base import SnapshotMeta
+from ..status import RaftState, Status
+from ..transport.base import Transport
+
+_Submit = Callable[[bytes, float | None], None]
+Guard = Callable[[bytes, bytes, float | None, bool, IndexFuture[Any], _Submit], None]
+"""A server's check of calls against the members' code. See ``RaftInternals.guard_proposals``."""
+_LEADER = RaftState.LEADER
+
+
+class _Raft(Protocol):
+    """The members of ``Raft`` that this module uses. Importing the class would create a cycle."""
+
+    _guard: Guard | None
+    _node: Node
+    _proposals: ProposalQueue
+    _runtime: Runtime
+    _state: NodeState
+    _transport: Transport
+
+    def shutdown(self, timeout: float | None = ...) -> RaftFuture[None]: ...
+    def _propose(
+        self,
+        type: LogType,
+        data: bytes,
+        extensions: bytes,
+        timeout: float | None,
+        future: IndexFuture[Any],
+        forward: bool = ...,
+        is_guarded: bool = ...,
+    ) -> None: ...
+    def _change_membership(self, change: MembershipChange, timeout: float | None) -> IndexFuture[None]: ...
+    def read_index(self, timeout: float | None = ...) -> RaftFuture[int]: ...
+    def snapshot(self) -> SnapshotFuture: ...
+    def _restore(
+        self,
+        meta: SnapshotMeta | str | os.PathLike[str] | BinaryIO,
+        reader: BinaryIO | None,
+        timeout: float | None,
+        class_version: int | None,
+        warn: Callable[[str], None],
+    ) -> RaftFuture[None]: ...
+    @property
+    def state(self) -> RaftState: ...
+    @property
+    def leader_id(self) -> str | None: ...
+    def status(self) -> Status: ...
+    def _check_usable(self) -> None: ...
+    def _shutdown_error(self) -> RaftShutdownError: ...
+
+
+class Internals:
+    """The members of ``RaftInternals`` that act on an existing server."""
+
+    def __init__(self, raft: _Raft) -> None:
+        self._raft = raft
+        self._context = raft._node.context
+
+    @property
+    def services(self) -> NodeServices:
+        """What a ``Forwarder`` needs from the server. No other code may use it."""
+        return self._context
+
+    @property
+    def transport(self) -> Transport:
+        """The transport between the members."""
+        return self._raft._transport
+
+    @property
+    def configuration(self) -> Configuration:
+        """The latest configuration. This is cheaper than ``Raft.status``, and also works after a shutdown."""
+        return self._raft._state.configurations.latest
+
+    @property
+    def configuration_index(self) -> int:
+        """The log index of ``configuration``."""
+        return self._raft._state.configurations.latest_index
+
+    @property
+    def cluster_id(self) -> bytes:
+        """The identity that all members of the cluster share, or ``b""`` while it is unknown. Thread-safe."""
+        return self._raft._state.cluster_id
+
+    @property
+    def request_handler(self) -> object:
+        """The handler that was last passed to ``Raft.answer_with``, or None."""
+        return self._raft._node.app_rpc.handler
+
+    @property
+    def is_founder(self) -> bool:
+        """Whether this server has been running since its cluster was created."""
+        return self._context.is_founder
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the state machine has applied a command or restored a snapshot."""
+        return self._context.fsm.has_changed
+
+    @property
+    def entry_seconds(self) -> float:
+        """The average time that the state machine has recently taken to apply an entry."""
+        return self._context.fsm.apply_pace.entry_seconds
+
+    def apply(self, data: bytes, extensions: bytes) -> ApplyFuture:
+        """Like ``Raft.apply_log`` with a timeout of 0, but without the guard or the cost of encoding a ``Log``."""
+        future = ApplyFuture(self._raft._runtime)
+        self._raft._propose(COMMAND, data, extensions, 0.0, future, is_guarded=False)
+        return future
+
+    def forward(self, extensions: bytes, timeout: float) -> ApplyFuture:
+        """Append one of pyraft's own entries from any member. On the leader, it may exceed ``max_command_bytes``."""
+        raft = self._raft
+        future = ApplyFuture(raft._runtime)
+        if raft._state.role is _LEADER:
+            raft._proposals.put((COMMAND, b"", extensions, future), 0.0)
+        else:
+            raft._node.forwarder.put(Command(b"", extensions, raft._runtime.now(), timeout, future))
+        return future
+
+    def guard_proposals(self, guard: Guard | None) -> None:
+        """Pass the application's commands and barriers through ``guard``.
+
+        It receives the data, the extensions, the timeout, ``forward``, the future, and a function that submits data
+        with a timeout.
+        """
+        self._raft._guard = guard
+
+    @property
+    def admission(self) -> Admission:
+        """The admission of commands by the state machine's backlog."""
+        return self._raft._node.forwarder.admission
+
+    def lacks_sessions(self, member: Server) -> RaftFuture[bool]:
+        """Return a future for whether ``member`` responds, and lacks sessions. It never fails."""
+        return self._raft._node.session_support.is_lacking(member)
+
+    def ask_standing(self, address: str, timeout: float) -> object:
+        """Like ``NodeServices.ask_standing``, for whichever server is at ``address``."""
+        return self._context.ask_standing(Server("", address), timeout)
+
+    def defer_bootstrap(self) -> Callable[[bool], None]:
+        """Make an unstarted sole voter wait until the returned function tells it whether a cluster exists."""
+        self._context.awaits_cluster_search = True
+        return lambda is_found: self._context.inbox.put(ClusterSearchFinished(is_found))
+
+    def unreachable(self) -> Mapping[str, str]:
+        """Return a description of the problem with each member that this server cannot reach, by ID."""
+        return self._context.problems.unreachable()
+
+    def request_commits_while(self, is_waiting: Callable[[], bool]) -> None:
+        """Have the leader announce each commit at once while ``is_waiting``, which must not block, returns True."""
+        self._context.awaits_commit = is_waiting
+
+    def change_membership(self, change: MembershipChange) -> IndexFuture[None]:
+        """Start a membership change without a timeout. The future fails like that of ``Raft.add_voter``."""
+        return self._raft._change_membership(change, None)
+
+    @property
+    def fsm_failure(self) -> BaseException | None:
+        """The error that has stopped the FSM thread, which ``Raft.failure`` reports only a little later."""
+        return self._context.fsm.failure
+
+    def set_problem(self, topic: str, text: str | None) -> None:
+        """Report ``text`` among the server's problems, or clear the problem of ``topic`` if it is None."""
+        self._context.problems.set_problem(topic, text)
+
+    def take_last_snapshot(self, catch_up_seconds: float) -> bool:
+        """Snapshot the committed state, and apply nothing afterward, although the cluster may keep committing.
+
+        Returns:
+            Whether this call abandoned a slow snapshot, in which case the shutdown reports a stuck thread.
+        """
+        raft, node, is_abandoned = self._raft, self._context, False
+        if raft.leader_id is not None:
+            with suppress(RaftError, TimeoutError):
+                raft.read_index(catch_up_seconds).result(2 * catch_up_seconds)
+        is_useful = node.fsm.has_changed and not node.fsm.replay.forbids_snapshot(node.fsm.applied_index)
+        if raft.state is RaftState.SHUTDOWN or not is_useful:
+            return False
+        node.fsm.stops_at_capture = True
+        try:
+            problem: object = raft.snapshot().exception(node.config.shutdown_grace)
+        except TimeoutError:
+            problem = f"it took longer than shutdown_grace={node.config.shutdown_grace:g}s"
+            # A command that hangs is still an error of the shutdown.
+            is_abandoned = node.fsm.calling in (None, "snapshot")
+            raft.shutdown(0)  # The application's code has had its grace period.
+        if problem is not None and raft.status().snapshot_index < node.fsm.applied_index:
+            node.log.warning("stopping without a snapshot, so the next start replays the log: %s", problem)
+        return is_abandoned
+
+    def restore(
+        self, file: BinaryIO, timeout: float, class_version: int | None, warn: Callable[[str], None]
+    ) -> RaftFuture[None]:
+        """Like ``Raft.restore``, but pass a warning to ``warn``, on the snapshot thread."""
+        return self._raft._restore(file, None, timeout, class_version, warn)
+
+    def snapshot_for_backup(self) -> SnapshotFuture:
+        """Take a snapshot that will be opened only once, so that an on-disk server can remove it afterward."""
+        raft = self._raft
+        raft._check_usable()
+        future = SnapshotFuture(raft._runtime)
+        if raft._state.role is RaftState.SHUTDOWN:
+            future.try_set_exception(raft._shutdown_error())
+        else:
+            raft._node.snapshotter.request_for_backup(future)
+        return future

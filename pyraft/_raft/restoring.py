@@ -1,0 +1,69 @@
+"""Turn the arguments of ``Raft.restore`` into a request for the server."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from ..core.apply.disk_fsm import DiskFsm
+from ..core.snapshot.user_restore import MAX_RESTORE_INDEX, UserRestoreRequest
+from ..errors import (
+    ConfigError,
+)
+from ..fsm import FSM, capabilities_of
+from ..futures import (
+    RaftFuture,
+)
+from ..snapshots.base import SnapshotMeta
+
+
+def build_restore_request(
+    meta: Any, reader: Any, future: RaftFuture[None], deadline: float | None
+) -> UserRestoreRequest:
+    if reader is None and isinstance(meta, str | os.PathLike):
+        return UserRestoreRequest(None, os.path.abspath(os.fsdecode(meta)), future, deadline)
+    if reader is None and hasattr(meta, "read"):
+        return UserRestoreRequest(None, meta, future, deadline)
+    if not isinstance(meta, SnapshotMeta) or not hasattr(reader, "read"):
+        raise ConfigError(
+            "restore() requires a path or a file written by backup(), or a SnapshotMeta and a binary "
+            "reader such as those returned by SnapshotStore.open()"
+        )
+    if type(meta.index) is not int or not 0 <= meta.index <= MAX_RESTORE_INDEX:
+        raise ConfigError(
+            f"the snapshot's index must be an integer between 0 and {MAX_RESTORE_INDEX} so that the log can "
+            f"continue after it, got {meta.index!r}"
+        )
+    return UserRestoreRequest(meta, reader, future, deadline)
+
+
+def allow_import(
+    request: UserRestoreRequest,
+    fsm: FSM,
+    disk: DiskFsm | None,
+    class_version: int | None,
+    warn: Callable[[str], None],
+) -> UserRestoreRequest:
+    if (rewriter := capabilities_of(fsm).backup_rewriter) is not None:
+        request = replace(request, is_partial=rewriter.is_partial)
+    try:
+        from ..store.sqlite.importing import open_database
+    except ImportError:  # Python can be built without sqlite3, and must still restore backups.
+        return request
+    directory, has_meta = None if disk is None else disk.directory, request.meta is not None
+    return replace(
+        request,
+        open_database=partial(open_database, fsm, directory, request.source, has_meta, class_version, warn),
+    )
+
+
+def warn_at(filename: str, line: int, text: str) -> None:
+    """Issue a warning from a server thread, about a call that the application made at this line."""
+    try:
+        warnings.warn_explicit(text, RuntimeWarning, filename, line)
+    except RuntimeWarning as warning:  # An "error" filter must not fail the server's thread.
+        warnings.showwarning(warning, RuntimeWarning, filename, line)
