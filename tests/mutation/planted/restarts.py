@@ -35,8 +35,8 @@ RETRIES = Suite(
         ),
         (
             "retry-held-compaction-never",
-            "core/snapshot/checkpointer.py",
-            "self._publish(node.state.checkpoint)",
+            "core/snapshot/snapshotter.py",
+            "self._publish(self._recorded)",
             "pass",
         ),
     ),
