@@ -71,7 +71,7 @@ API_CALLS = {
 
 @pytest.mark.parametrize("last", ["apply", "leadership_transfer"])
 def test_fix_F3_every_future_is_resolved_when_a_leader_shuts_down(last):
-    """hashicorp/raft never resolves the futures left in its buffers (several thousand out of 42,000)."""
+    """In hashicorp/raft 1.7.3, ``Shutdown`` does not resolve the futures left in a buffered ``applyCh``."""
     with scripted_cluster() as s:
         s.become_leader()
         s.raft.apply(b"first").result(WAIT_TIMEOUT)
@@ -226,7 +226,7 @@ def test_fix_G3_each_verification_needs_heartbeats_sent_after_it():
 
 
 def test_fix_G3_only_voters_count_toward_verification():
-    """In hashicorp/raft, two non-voters can verify a leader that is partitioned from both other voters."""
+    """In hashicorp/raft 1.7.3, ``verifyLeader`` also counts the responses of non-voters."""
     nonvoters = tuple(Server(id, id, Suffrage.NONVOTER) for id in ("n4", "n5"))
     five = Configuration((Server("s1", "s1"), Server("s2", "s2"), Server("s3", "s3"), *nonvoters))
     node = server("1", term=2, configuration=five)
@@ -305,7 +305,7 @@ def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
 
 
 def test_fix_I6_transfer_to_nonvoter_is_rejected_without_disruption():
-    """In hashicorp/raft, the non-voter increments the term, the leader steps down, and the call succeeds."""
+    """In hashicorp/raft 1.7.3, ``timeoutNow`` makes even a non-voter a candidate."""
     with scripted_cluster() as s:
         s.become_leader()
         s.raft.add_nonvoter("n4", s.join("n4")).result(WAIT_TIMEOUT)
@@ -377,7 +377,7 @@ def test_fix_I6_command_during_transfer_fails_as_not_applied():
 
 
 def test_fix_J9_shutdown_does_not_wait_for_unresponsive_peers():
-    """hashicorp/raft waits for its replication goroutines, which can block in calls without a deadline."""
+    """In hashicorp/raft 1.7.3, ``shutdownFuture.Error`` waits for replication calls to return."""
     long_timeouts = dict(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0)
     with scripted_cluster(**long_timeouts) as s:
         s.become_leader()
@@ -426,7 +426,7 @@ def test_fix_J12_oversized_command_is_rejected_before_it_is_appended():
 
 
 def test_top_finding_10_configuration_reports_its_log_index():
-    """hashicorp/raft always reports 0, which is useless as ``prev_index``."""
+    """In hashicorp/raft 1.7.3, ``GetConfiguration`` always reports index 0."""
     with scripted_cluster() as s:
         s.become_leader()
         assert s.raft.get_configuration().index == 1

@@ -49,7 +49,7 @@ from tests.support.nodes import (
     ("applied", "due"), [(0, False), (50, False), (100, False), (8291, False), (8292, True)]
 )
 def test_fix_H1_empty_log_after_a_snapshot_does_not_trigger_another(applied, due):
-    """In hashicorp/raft, an unsigned subtraction underflows, so the threshold is always exceeded."""
+    """In hashicorp/raft 1.7.3, ``shouldSnapshot`` underflows if the log is empty after a snapshot."""
     node = server("")
     node.state.log.snapshot = LogPosition(1, 100)
     node.fsm.applied_index = applied
@@ -83,7 +83,7 @@ def install(peer, term, index=10, snapshot_term=1, data=b"the state"):
 
 
 def test_fix_H13_follower_keeps_responding_while_its_fsm_restores():
-    """hashicorp/raft blocks its main thread, so the leader times out and resends the snapshot."""
+    """In hashicorp/raft 1.7.3, ``installSnapshot`` blocks the main thread until the FSM is restored."""
     fsm = BlockingRestoreFSM()
     with scripted_cluster(fsm=fsm, snapshots=InmemSnapshotStore()) as s:
         assert install(s.s2, term=3).success
@@ -136,7 +136,6 @@ def test_fix_H9_late_snapshot_does_not_roll_back_the_fsm(index):
 # J: restarts
 
 MANY = 20_000
-"""More entries than the 128 batches of 64 at which hashicorp/raft deadlocks."""
 
 
 def restarted_with(store, snapshots=None, fsm=None):
@@ -171,7 +170,6 @@ def test_fix_J6_any_number_of_committed_entries_is_applied_without_a_leader():
 
 @pytest.mark.parametrize("at", [2, 15_000, MANY])
 def test_fix_J6_configuration_among_committed_entries_takes_effect(at):
-    """hashicorp/raft scans for configurations only after the applied index, and so finds none."""
     raft, _ = restarted_with(long_log(configuration_at=at, committed=MANY))
     with raft:
         assert raft.get_configuration().configuration == voters("s1", "s7")
@@ -190,7 +188,7 @@ def test_fix_J6_configuration_between_snapshot_and_commit_index_takes_effect():
         assert fsm.applied[0].index == 1001
 
 
-# Top finding 11: a Go peer crashes on a message without a header
+# Top finding 11: in raft-grpc-transport 1.6.1, decodeRPCHeader panics on a message without a header
 
 EMPTY_HEADER = RpcHeader()
 MESSAGES = [
