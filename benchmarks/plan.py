@@ -241,15 +241,17 @@ def catching_up() -> list[Group]:
 
 def published() -> list[Group]:
     """Return the plan behind the documentation's comparison with hashicorp/raft (ten minutes)."""
-    boltdb, wal, wal_grpc, cached = (
+    boltdb, wal, cached, cached_grpc = (
         SUBJECTS_BY_NAME[f"hashicorp-{name}-tuned"]
-        for name in ("boltdb-tcp", "wal-tcp", "wal-grpc", "wal-cached-tcp")
+        for name in ("boltdb-tcp", "wal-tcp", "wal-cached-tcp", "wal-cached-grpc")
     )
-    in_readme = [PYRAFT_GRPC, PYRAFT_TCP, boltdb, wal]
+    in_readme = [PYRAFT_GRPC, PYRAFT_TCP, boltdb, cached]
     short_turns = {"seconds": 0.5, "warm_up": 0.1, "takes_turns": True}
-    load = Group("load", [*in_readme, wal_grpc, cached], 9, [ONE, clients(64), *PEAK], **short_turns)
+    load = Group(
+        "load", [*in_readme, cached_grpc, wal], 9, [ONE, arrivals(1000), clients(64), *PEAK], **short_turns
+    )
     rates = [arrivals(rate) for rate in (300, 1000, 3000, 10_000)]
-    random = Group("arrivals", [PYRAFT_GRPC, wal_grpc], 9, rates, **short_turns)
+    random = Group("arrivals", [PYRAFT_GRPC, cached_grpc], 9, rates, **short_turns)
     return [
         load,
         delayed(load, 2),

@@ -12,6 +12,7 @@ from .tables import Values, failover_seconds, markdown
 
 _ROWS = {
     "Median latency, one command at a time": [ONE],
+    "Median latency, 1,000 random arrivals per second": [arrivals(1000)],
     "Commands per second, 64 blocking clients": [clients(64)],
     "Commands per second, best of 1,024 and 8,192 in flight": PEAK,
 }

@@ -97,9 +97,11 @@ GO = [
     for tuned in (False, True)
 ]
 GO += [Subject("hashicorp", store, "tcp", True) for store in ("boltdb-cached", "wal-cached")]
+GO_CACHED_GRPC = Subject("hashicorp", "wal-cached", "grpc", True)
 GO_MEMORY = [Subject("hashicorp", "memory", "tcp", tuned) for tuned in (False, True)]
 PYRAFT_MEMORY_GRPC = Subject("pyraft", "memory", "grpc")
 PYSYNCOBJ = Subject("pysyncobj", "journal", "tcp")
 SUBJECTS_BY_NAME = {
-    subject.name: subject for subject in [*PYRAFT, PYRAFT_MEMORY_GRPC, *GO, *GO_MEMORY, PYSYNCOBJ]
+    subject.name: subject
+    for subject in [*PYRAFT, PYRAFT_MEMORY_GRPC, *GO, GO_CACHED_GRPC, *GO_MEMORY, PYSYNCOBJ]
 }

@@ -199,5 +199,7 @@ def test_published_tables_and_curves_keep_disks_and_subjects_apart():
     assert cells(slow, "Median latency, one") == ["3.0 ms", "4.0 ms", "5.0 ms", "6.0 ms"]
     assert cells(text, "Commands per second, best")[0] == "8,200"
     assert cells(text, "**Failover**") == ["Not measured"] * 4
+    assert cells(text, "")[3] == "hashicorp/raft, raft-wal with LogCache, TCP"
+    assert cells(text, "Median latency at")[1] == "hashicorp/raft, raft-wal with LogCache, gRPC"
     assert cells(text, "8 ms added") == ["9.0 ms", "10.0 ms", "0.90"]
     assert [points[300] for _, _, points in published.curves(groups, values)] == [1, 2, 3, 4]
