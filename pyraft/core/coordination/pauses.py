@@ -107,7 +107,9 @@ class PauseWarnings:
                 "the machine's load, or raise heartbeat_timeout"
             )
         if pause.has_collected:
-            text += ". A full garbage collection also ran; gc.freeze() exempts long-lived objects from it"
+            text += (
+                ". A full garbage collection ran and may be the cause; gc.freeze() exempts long-lived objects"
+            )
         if self._claim(cause, pause.ended_at, pause.late, _REPEAT_SECONDS):
             self._warn(
                 f"timers were {pause.late:.2f} s late, and a pause near heartbeat_timeout={timeout:g}s can cause an "
