@@ -345,6 +345,8 @@ def _recovery_entries(last: int, term: int, members: Configuration, now: int) ->
 class DiscardingFSM(FSM):
     """A state machine that reads and discards any snapshot, so that recovery can verify the snapshot."""
 
+    _pyraft_has_sessions = True  # Otherwise, a snapshot with sessions would be refused.
+
     def apply(self, log: Log) -> None:
         return None
 

@@ -7,6 +7,8 @@ import signal
 import pytest
 from hypothesis import settings
 
+from pyraft.fsm import unserved_sessions
+
 pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.support.parts"]
 
@@ -25,6 +27,12 @@ logging.getLogger("pyraft.pauses").setLevel(logging.ERROR)
 settings.register_profile("pyraft", deadline=None, derandomize=True)
 settings.register_profile("fresh", deadline=None)
 settings.load_profile("pyraft")
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_sessions():
+    """Forget the ``Sessions`` objects of earlier tests, which would count as hidden in a wrapper."""
+    unserved_sessions.clear()
 
 
 @pytest.fixture

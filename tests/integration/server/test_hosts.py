@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 from pyraft import FSM, FSMFailedError, Log, NotAppliedError, Raft, RaftError
-from pyraft.fsm import unserved_sessions
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
 from pyraft.store import Replicated, Sessions, SqliteFSM, command, encode_call, extensions
@@ -206,7 +205,6 @@ class Hosts:
 
 @pytest.fixture
 def hosts(tmp_path, kind):
-    unserved_sessions.clear()  # Those of earlier tests would count as hidden in a wrapper.
     hosts = Hosts(tmp_path, kind)
     yield hosts
     hosts.kill(*hosts.rafts)
