@@ -67,7 +67,8 @@ class FileSink(SnapshotSink):
                 self._write_buffer()
                 self._write(data)
             return len(data)
-        view = memoryview(data).cast("B")
+        # A state machine may write millions of small records, and a view costs more than their copy.
+        view = data if type(data) is bytes and len(data) < _UNBUFFERED_BYTES else memoryview(data).cast("B")
         if len(self._buffer) + len(view) < PIECE_BYTES:
             self._buffer += view
             return len(view)
