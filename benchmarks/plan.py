@@ -258,7 +258,7 @@ def published() -> list[Group]:
         random,
         delayed(random, 2),
         delayed(random, 8, cases=[arrivals(1000)], seconds=1.0, warm_up=0.2),
-        # raft-wal 0.4.0 fails to reopen its log after these kills.
+        # In this harness, the raft-wal servers have failed to restart after these kills.
         replace(failover(1), subjects=in_readme[:-1]),
     ]
 

@@ -21,6 +21,7 @@ import gc
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Sequence
+from contextlib import ExitStack
 from math import inf
 from random import Random
 from types import TracebackType
@@ -305,8 +306,8 @@ class SimCluster(BaseCluster):
 
     def _stop_threads(self) -> None:
         self._is_closed = True
-        self._error_log.remove()
-        with one_cpu():
+        with one_cpu(), ExitStack() as afterward:
+            afterward.callback(self._error_log.remove)  # Until then, it absorbs what the killed tasks log.
             for server in self.servers.values():
                 self.scheduler.unhold(("freeze", server.id))
                 self.scheduler.kill(server.group)
