@@ -264,7 +264,7 @@ def published() -> list[Group]:
 
 
 def other() -> list[Group]:
-    """Return the plan behind "Other workloads" in docs/reference/performance.md."""
+    """Return the plan for the workloads that ``published`` leaves out."""
     both = [PYRAFT_GRPC, PYRAFT_TCP]
     subjects = [*both, SUBJECTS_BY_NAME["hashicorp-wal-tcp-tuned"]]
     large = [case for case in sizes() if case.name in ("one-16384b", "outstanding-16384b")]
