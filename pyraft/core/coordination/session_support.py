@@ -34,7 +34,20 @@ class SessionSupport:
         peer = self._peer(member)
         seconds = _PLAIN_TIMEOUT if self._has_plain_scheme(member) else _TIMEOUT
         call = self.channel.send(member, {}, seconds + (0.0 if peer is None else 2 * peer.round_trip_s))
-        call.add_done_callback(lambda _: future.try_set_result(self._shows_lack(member, call)))
+
+        def decide(_: object) -> None:
+            node, peer = self._node, self._peer(member)
+            if peer is None or not isinstance(call.exception(), OlderMemberError):
+                future.try_set_result(self._reports_lack(call))
+                return
+            # In every release that reports a scheme, ``Sessions`` compares results. The known scheme may be
+            # missing or stale, because the member may have started since the last comparison.
+            peer.refresh_scheme(
+                node.runtime.now() + _PLAIN_TIMEOUT,
+                lambda: node.notifier.resolve(future, self._has_plain_scheme(member)),
+            )
+
+        call.add_done_callback(decide)
         return future
 
     def find_members_with_sessions(self) -> list[str]:
@@ -68,11 +81,9 @@ class SessionSupport:
         except Exception as error:
             return False if isinstance(error, UnsupportedProtocolError) else None
 
-    def _shows_lack(self, member: Server, call: RaftFuture[bytes]) -> bool:
+    def _reports_lack(self, call: RaftFuture[bytes]) -> bool:
         try:
             return self.channel.result(call).get("has_sessions") is False
-        except OlderMemberError:  # In every release that reports a scheme, ``Sessions`` compares results.
-            return self._has_plain_scheme(member)
         except Exception:  # Neither silence nor a malformed response is evidence.
             return False
 
