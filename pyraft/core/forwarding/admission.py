@@ -6,7 +6,9 @@ linearizable reads would wait just as long. A command that waits outside the log
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import ceil
+from typing import Protocol
 
 from ..context import NodeContext
 
@@ -16,6 +18,14 @@ _MIN_BACKLOG_BATCHES = 6
 _UNMEASURED_ENTRIES = 32
 """The backlog that is allowed before anything is known about the state machine's speed."""
 _SAFETY_FACTOR = 1.2
+_GRACE_SECONDS = 0.25
+"""The longest that a new command keeps its place against the estimate, which one slow command may have inflated."""
+
+
+class _Waiting(Protocol):
+    number: int
+    submitted_at: float
+    deadline: float
 
 
 class Admission:
@@ -52,6 +62,21 @@ class Admission:
         if backlog < limit:
             return ceil(limit / 2)
         return max(share - sum(sent), 0)
+
+    def choose(self, waiting: Sequence[_Waiting], backlog: int, room: int, now: float) -> set[int]:
+        """Return the numbers of the oldest commands that can still meet their deadlines, at most ``room``."""
+        admitted: set[int] = set()
+        for position, command in enumerate(waiting, 1):
+            ahead, behind = backlog + len(admitted), len(waiting) - position
+            waited, remaining = now - command.submitted_at, command.deadline - now
+            is_new = waited < min(remaining, _GRACE_SECONDS)
+            if remaining >= self.seconds_needed(ahead, behind, waited) or (is_new and not ahead):
+                admitted.add(command.number)
+            elif is_new:
+                break
+            if len(admitted) == room:
+                break
+        return admitted
 
     def seconds_needed(self, ahead: int, behind: int, waited: float) -> float:
         """Return the time that a command must have left, given the number of commands before and after it.

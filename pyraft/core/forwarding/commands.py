@@ -5,7 +5,8 @@ The FSM thread then decides each outcome from the entries that it applies (apply
 commands in order: only one request is without a response at a time, and nothing is sent in a new term until the
 fate of every command of an earlier term is settled.
 
-gathering.py estimates how long a request should collect commands.
+The tuning is elsewhere: admission.py chooses the commands of a request, gathering.py estimates how long it should
+collect them, and bandwidth.py sets its timeout.
 
 A request is a header, the sizes of each command's data and extensions, and their bytes. Receivers ignore trailing
 bytes in requests and responses.
@@ -27,6 +28,7 @@ from ..channel import BytesChannel
 from ..context import NodeContext
 from ..state.events import CommandsForwarded
 from .admission import Admission
+from .bandwidth import BandwidthEstimate
 from .duplicates import DuplicateFilter
 from .forwarder import Batch, Forwarder, Pending
 from .gathering import GatherEstimate
@@ -34,16 +36,7 @@ from .gathering import GatherEstimate
 _REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of commands
 _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands appended, max_command_bytes
 _SIZES_BYTES = 8  # per command
-_MAX_BATCH_DELAY = 0.01  # seconds
-_FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
 _OVERLOADED = "the cluster is overloaded: the timeout cannot be met. Nothing was changed; retry later"
-_GRACE_SECONDS = 0.25
-"""The longest that a new command keeps its place against the estimate, which one slow command may have inflated."""
-_MIN_BYTES_PER_SECOND, _MAX_BYTES_PER_SECOND = 16 * 1024, 1024 * 1024
-"""The range of the bandwidth that the timeout of a request assumes.
-
-A lost request holds up all later ones until its timeout, so the estimate starts high and falls with each timeout.
-"""
 
 
 class Command(Pending):
@@ -80,9 +73,8 @@ class CommandForwarder(Forwarder[Command]):
         self.channel.rpc.is_inline = True
         self.admission = Admission(node)
         self._last_index = 0  # of the latest command that a leader appended
-        self._proposals = node.proposals
         self._duplicates = DuplicateFilter(node.runtime)
-        self._bandwidth: float = _MAX_BYTES_PER_SECOND
+        self._bandwidth = BandwidthEstimate(node)
         self._number = 0  # of the latest request
         self._unanswered: _Request | None = None
         self._must_query = False  # whether the RPC for the unanswered request has failed
@@ -91,21 +83,7 @@ class CommandForwarder(Forwarder[Command]):
     # -- sending --
 
     def _take_arrivals(self) -> None:
-        """Wait first for the callers that are being woken and may submit again, like the leader's ``BatchDelay``."""
-        runtime = self._node.runtime
-        all_woken = runtime.signal()
-
-        def on_woken() -> None:
-            all_woken.set()
-            if len(self._proposals):  # This callback may have replaced that of the leader.
-                self._proposals.channel.insist()
-
-        if (
-            runtime.after_callers(on_woken)
-            and not all_woken.wait(_MAX_BATCH_DELAY)
-            and len(self._arrived) < _FEW_CALLERS
-        ):
-            runtime.hurry_callers()  # Another thread is keeping the GIL from them.
+        self._gathering.wait_for_callers(self._arrived)
         super()._take_arrivals()
 
     def _advance(self) -> None:
@@ -210,18 +188,7 @@ class CommandForwarder(Forwarder[Command]):
             or now + admission.seconds_needed(backlog + room, len(waiting), inf) <= self._next_deadline
         ):
             return room
-        admitted: set[int] = set()
-        for position, command in enumerate(waiting, 1):
-            ahead, behind = backlog + len(admitted), len(waiting) - position
-            waited, remaining = now - command.submitted_at, command.deadline - now
-            is_new = waited < min(remaining, _GRACE_SECONDS)
-            if remaining >= admission.seconds_needed(ahead, behind, waited) or (is_new and not ahead):
-                admitted.add(command.number)
-            elif is_new:
-                break
-            if len(admitted) == room:
-                break
-        if admitted:
+        if admitted := admission.choose(waiting, backlog, room, now):
             last, overloaded = max(admitted), partial(NotAppliedError, _OVERLOADED)
             self._drop_waiting(lambda c: c.number < last and c.number not in admitted, overloaded)
         elif backlog:
@@ -237,16 +204,10 @@ class CommandForwarder(Forwarder[Command]):
         parts = [part for command in commands for part in (command.data, command.extensions)]
         sizes = struct.pack(f">{len(parts)}I", *map(len, parts))
         data = b"".join([header, sizes, *parts])
-        seconds = self._node.config.election_timeout * 2 + len(data) / self._bandwidth
-        response = self.channel.call(leader, data, seconds)
-        if len(data) > _MIN_BYTES_PER_SECOND:
-            self._when_done(response, partial(self._estimate_bandwidth, len(data), request.sent_at))
+        response = self.channel.call(leader, data, self._bandwidth.timeout(len(data)))
+        if self._bandwidth.is_measurable(len(data)):
+            self._when_done(response, partial(self._bandwidth.record, len(data), request.sent_at))
         self._when_done(response, partial(self._on_response, request, not commands))
-
-    def _estimate_bandwidth(self, size: int, sent_at: float, _: object) -> None:
-        """Allow the next request of this size four times as long as this one took to succeed or fail."""
-        seconds = max(4 * (self._node.runtime.now() - sent_at), size / _MAX_BYTES_PER_SECOND)
-        self._bandwidth = max(size / seconds, _MIN_BYTES_PER_SECOND)
 
     def _on_response(self, request: _Request, is_query: bool, response: RaftFuture[bytes]) -> None:
         if request is not self._unanswered:

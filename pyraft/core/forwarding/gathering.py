@@ -9,8 +9,12 @@ Forwarder thread only.
 
 from __future__ import annotations
 
+from collections.abc import Sized
+
 from ..context import NodeContext
 
+_MAX_BATCH_DELAY = 0.01  # seconds
+_FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
 _MAX_GATHER_WRITES, _MAX_GATHER_SECONDS = 4, 0.25
 """The longest that a request collects commands. Behind a stuck write, later ones can still fail as not applied."""
 _GATHER_SHARE = 0.75
@@ -29,6 +33,23 @@ class GatherEstimate:
         # The requests in a row whose entries directly followed those of the previous one.
         self._uninterrupted = 0
         self.delay_s = 0.0
+
+    def wait_for_callers(self, arrived: Sized) -> None:
+        """Wait for the callers that are being woken and may submit again, like the leader's ``BatchDelay``."""
+        runtime, proposals = self._node.runtime, self._node.proposals
+        all_woken = runtime.signal()
+
+        def on_woken() -> None:
+            all_woken.set()
+            if len(proposals):  # This callback may have replaced that of the leader.
+                proposals.channel.insist()
+
+        if (
+            runtime.after_callers(on_woken)
+            and not all_woken.wait(_MAX_BATCH_DELAY)
+            and len(arrived) < _FEW_CALLERS
+        ):
+            runtime.hurry_callers()  # Another thread is keeping the GIL from them.
 
     def is_still_open(self, sent_at: float) -> bool:
         """Return whether more commands may join the request that this server sent to itself at ``sent_at``."""

@@ -119,8 +119,8 @@ OVERLOAD = Suite(
     (
         (
             "overload-deadlines-are-ignored",
-            "core/forwarding/commands.py",
-            "remaining >= admission.seconds_needed(ahead, behind, waited)",
+            "core/forwarding/admission.py",
+            "remaining >= self.seconds_needed(ahead, behind, waited)",
             "True",
         ),
         (
