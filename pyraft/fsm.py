@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import inspect
 import re
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -505,7 +506,8 @@ class _HashingSink(SnapshotSink):
 
     def __init__(self) -> None:
         self.hash = sha256()
-        self.is_canceled = self._is_closed = False
+        self.is_canceled = self._is_complete = False
+        self._outer_exception = sys.exception()
         self._on_write = on_digest_write.get()
 
     def write(self, data: bytes) -> int:
@@ -515,10 +517,13 @@ class _HashingSink(SnapshotSink):
         return size
 
     def close(self) -> None:
-        self._is_closed = True
+        self._is_complete = not self._is_failing()  # closing() also closes the sink after an error.
 
     def cancel(self) -> None:
-        self.is_canceled |= not self._is_closed
+        self.is_canceled |= not self._is_complete or self._is_failing()
+
+    def _is_failing(self) -> bool:
+        return sys.exception() not in (None, self._outer_exception)
 
 
 def _streamed_digest(captured: FSMSnapshot) -> Callable[[], bytes]:

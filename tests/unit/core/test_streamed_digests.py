@@ -1,6 +1,7 @@
 """A ``digest()`` that returns an ``FSMSnapshot``, and the pacing of both kinds of stream in a cluster."""
 
 import threading
+from contextlib import closing, suppress
 from hashlib import sha256
 
 import pytest
@@ -68,6 +69,34 @@ def test_the_stream_is_released_once_whether_or_not_it_is_hashed():
     with pytest.raises(SnapshotFailedError, match="canceled"):
         capture_digest(returning(canceled))()
     assert [stream.releases for stream in (used, unused, canceled)] == [1, 1, 1]
+
+
+def cancel_in_the_handler(sink):
+    try:
+        sink.close()
+        raise OSError
+    except OSError:
+        sink.cancel()
+
+
+def cancel_after_the_handler(sink):
+    with suppress(OSError), closing(sink):
+        raise OSError
+    sink.cancel()
+
+
+@pytest.mark.parametrize("give_up", [cancel_in_the_handler, cancel_after_the_handler])
+def test_a_stream_that_gives_up_has_no_digest_although_its_sink_was_closed(give_up):
+    with pytest.raises(SnapshotFailedError, match="canceled"):
+        capture_digest(returning(Stream(give_up)))()
+
+
+def test_canceling_a_complete_stream_has_no_effect():
+    stream = Stream(lambda sink: (sink.write(b"a"), sink.close(), sink.cancel()))
+    try:
+        raise KeyError
+    except KeyError:  # The caller's exception is no failure of the stream.
+        assert capture_digest(returning(stream))() == sha256(b"a").digest()
 
 
 def test_check_fsm_finds_a_stream_that_shares_the_state():
