@@ -344,6 +344,21 @@ def test_a_whole_cluster_returns_one_member_at_a_time_under_writes(hosts):
     hosts.verify()
 
 
+@pytest.mark.slow
+@kinds(Plain, Model, Table)
+def test_a_whole_cluster_returns_with_the_wrapper_and_still_ignores_a_retry(hosts):
+    hosts.found(Server, Server, Server)
+    retried = Log(data=hosts.encode("9999999"), extensions=extensions.do(hosts.open_session("n1"), 1))
+    hosts.acknowledged.append("9999999")
+    with hosts.writing():
+        for id in IDS:
+            hosts.move(id, Sessions)
+            hosts.rafts[id].apply_log(retried, forward=True).result(WAIT_TIMEOUT)
+            if id == "n1":
+                hosts.add("n4", Sessions)
+    hosts.verify()
+
+
 @kinds(Model)
 def test_a_whole_cluster_does_not_return_with_a_doubled_retry(hosts):
     hosts.found(Sessions, Sessions, Sessions)

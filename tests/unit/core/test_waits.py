@@ -1,5 +1,6 @@
 """``leaderships``, ``read(until=...)``, ``when_applied`` and ``when_stopped`` on real threads and in asyncio."""
 
+import ast
 import asyncio
 import gc
 import weakref
@@ -16,6 +17,7 @@ from tests.support.clusters import (
     eventually,
     start_single_server,
 )
+from tests.support.doc_pages import BLOCKS
 
 
 @pytest.fixture
@@ -62,6 +64,26 @@ def test_the_loss_cancels_the_block_and_the_loop_goes_on(cluster):
         assert seen == sorted(set(seen))
 
     asyncio.run(main())
+
+
+def test_the_manuals_thread_recipe_follows_the_leader_and_ends_at_shutdown():
+    [recipe] = [ast.parse(block.code) for block in BLOCKS if "def run_on_leader" in block.code]
+    recipe.body.pop()  # The last statement needs the page's simulated cluster.
+    exec(compile(recipe, "recipe", "exec"), names := {})
+    first_states = {}
+
+    def run(member):
+        names["run_on_leader"](member.raft, lambda token: first_states.setdefault(token, count(member.fsm)))
+
+    with ThreadPoolExecutor(3) as pool, Cluster().start() as cluster:
+        tasks = [pool.submit(run, member) for member in cluster.members.values()]
+        for writes in 1, 2:
+            cluster.write()
+            cluster.leader().raft.leadership_transfer().result(WAIT_TIMEOUT)
+            token = next(cluster.leader().raft.leaderships()).token
+            eventually(lambda token=token: token in first_states, "the new leader works")
+            assert first_states[token] == writes
+    assert [task.result() for task in tasks] == [None] * 3
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
