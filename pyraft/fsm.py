@@ -441,7 +441,7 @@ def _is_deferred(method: object) -> bool:
 
 def command_names(cls: type) -> list[str]:
     """Return the names of the ``@command`` methods of a class. This function is internal."""
-    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
+    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).copy().items()}
     specs = {name: getattr(member, "__pyraft_call__", None) for name, member in members.items()}
     return [name for name, spec in specs.items() if getattr(spec, "kind", None) == "command"]
 

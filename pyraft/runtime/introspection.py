@@ -143,7 +143,7 @@ def effective_members(kind: type) -> Iterator[tuple[str, object]]:
     """Yield the members of a class and its bases by name, except those whose override does not call them."""
     hidden: set[str] = set()
     for base in kind.__mro__:
-        for name, member in vars(base).items():
+        for name, member in vars(base).copy().items():
             if name not in hidden:
                 yield name, member
                 if name not in mentioned_names([member]):

@@ -328,7 +328,7 @@ def _release_digest_name(cls: type[Replicated]) -> None:
         if own[0] is not found[0]:
             setattr(cls, "digest", own[0])  # noqa: B010  (mypy rejects an assignment to a method)
         return
-    members = [member for base in cls.__mro__ for member in vars(base).values()]
+    members = [member for base in cls.__mro__ for member in vars(base).copy().values()]
     if "digest" in assigned_attributes(members)[0] or any(
         "digest" in annotated_names(base) for base in cls.__mro__
     ):

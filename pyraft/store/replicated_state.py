@@ -266,10 +266,10 @@ def is_method(owner: object, name: str) -> bool:
 def instance_attributes(owner: object) -> Iterator[tuple[str, Any]]:
     """Yield the slots and instance attributes of ``owner``, with their values."""
     for kind in type(owner).__mro__:
-        for name, slot in vars(kind).items():
+        for name, slot in vars(kind).copy().items():
             if isinstance(slot, MemberDescriptorType) and name != "_replicated" and hasattr(owner, name):
                 yield name, getattr(owner, name)
-    for name, value in vars(owner).items():
+    for name, value in vars(owner).copy().items():
         if type(value) in SUPPORTED_TYPES or not is_method(owner, name):
             yield name, value
 

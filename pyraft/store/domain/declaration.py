@@ -18,7 +18,7 @@ def declare(
     cls: Any, root: type, types: Types | None, version: int | None, previous: Any, compatible_with: int | None
 ) -> Schema:
     """Check the methods of a new subclass of ``root``, give it a schema, and return the schema that it extends."""
-    for name, value in vars(cls).items():
+    for name, value in vars(cls).copy().items():
         is_marked = isinstance(getattr(value, MARK, None), MethodSpec)
         if is_marked and (name != "digest" or issubclass(root, OnDiskFSM)) and hasattr(root, name):
             raise ConfigError(
@@ -52,7 +52,7 @@ def _local_classes(frame: FrameType | None) -> dict[str, type]:
 
 def _adopt_methods(cls: type, schema: Schema) -> None:
     """Tie the commands and queries to ``schema``, because ``encode_call`` is given only the method."""
-    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
+    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).copy().items()}
     for name, member in members.items():
         spec = getattr(member, MARK, None)
         if not isinstance(spec, MethodSpec):

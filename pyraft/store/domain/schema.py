@@ -171,7 +171,7 @@ class Schema:
     def query_types(self) -> set[str]:
         """The stored names of the types that queries or ``migrate`` name, but neither a command nor the state does."""
         writers = {*self.sources, "__init__"}
-        members = [item for base in self.cls.__mro__ for item in vars(base).items()]
+        members = [item for base in self.cls.__mro__ for item in vars(base).copy().items()]
         functions = [(name, member) for name, member in members if inspect.isfunction(member)]
         written = [*self.commands, *(function for name, function in functions if name in writers)]
         bound = self._types_of(written, self._attribute_types(self.cls))
@@ -240,7 +240,9 @@ class Schema:
             if isinstance(item, TypeCodec):
                 table.codecs.setdefault(item.cls, item)
             table.add(item.cls if isinstance(item, TypeCodec) else item, name)
-        named = [item for base in self.cls.__mro__ for item in vars(base).items() if item[0] not in ignored]
+        named = [
+            item for base in self.cls.__mro__ for item in vars(base).copy().items() if item[0] not in ignored
+        ]
         members = [member for name, member in named if name != "migrate"]
         pending = [
             *table.names,
@@ -274,7 +276,7 @@ class Schema:
                 pending += self._attribute_types(kind)
                 if not is_pydantic(kind):
                     # @dataclass(slots=True) creates a second class, whose methods still refer to the first.
-                    named = search(item for name, item in vars(kind).items() if name not in ignored)
+                    named = search(item for name, item in vars(kind).copy().items() if name not in ignored)
                     pending += [other for other in named if repr(other) != repr(kind)]
 
     @cached_property
@@ -321,7 +323,7 @@ class Schema:
         for base in kind.__mro__:
             if not base.__module__.startswith(("pyraft.store.", "pydantic.", "builtins")):
                 scope = {**getattr(sys.modules.get(base.__module__), "__dict__", {}), **self._scope}
-                scope |= {name: value for name, value in vars(base).items() if isinstance(value, type)}
+                scope |= {name: value for name, value in vars(base).copy().items() if isinstance(value, type)}
                 hints = [hint for hint in annotations_of(base).values() if "ClassVar" not in str(hint)]
                 yield from self._classes_in(hints, scope, seen)
 

@@ -62,7 +62,7 @@ def _is_standard(module: str | None) -> bool:
 
 def _class_constants(cls: type, bases: list[type]) -> Iterator[tuple[str, Any]]:
     is_sqlite = any("schema" in vars(base) for base in cls.__mro__ if base not in bases)
-    owners = {name: base for base in bases[::-1] for name in vars(base) if type(name) is str}
+    owners = {name: base for base in bases[::-1] for name in vars(base).copy() if type(name) is str}
     for name, base in owners.items():
         value = vars(base)[name]
         if is_sqlite and name == "schema" and type(value) is str:

@@ -309,7 +309,7 @@ def own_attributes(value: object) -> dict[str, Any]:
     """Return the slots and instance attributes of ``value``, except caches, which a query may have filled."""
     kind: type = type(value)
     found = {name: getattr(value, name) for name in _slots(kind) if hasattr(value, name)}
-    for name, item in getattr(value, "__dict__", {}).items():
+    for name, item in getattr(value, "__dict__", {}).copy().items():
         if _is_stored(kind, name):
             found[name] = item
     return found
@@ -325,7 +325,7 @@ def _slots(kind: type) -> list[str]:
     return [
         name
         for base in kind.__mro__
-        for name, member in vars(base).items()
+        for name, member in vars(base).copy().items()
         if isinstance(member, MemberDescriptorType) and not name.startswith("__")
     ]
 
