@@ -66,6 +66,8 @@ class Difference(NamedTuple):
 
 def find_method(cls: type, name: str, kind: str) -> MethodSpec | None:
     """Return the ``@command`` or ``@query`` of this name, if ``cls`` has one."""
+    if name == "__annotations__":  # From Python 3.14, reading it evaluates names that may be undefined.
+        return None
     spec = getattr(getattr(cls, name, None), MARK, None)
     return spec if isinstance(spec, MethodSpec) and spec.kind == kind else None
 

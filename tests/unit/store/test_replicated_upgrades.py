@@ -8,6 +8,7 @@ import pytest
 from pyraft import Replicated, command, query
 from pyraft.core.read_index import _needs_no_argument
 from pyraft.store import encode_call
+from pyraft.store.domain.fit import class_terms
 
 
 class Original(Replicated):
@@ -139,6 +140,8 @@ def test_added_attribute_is_not_reported(caplog):
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")
 def test_annotations_may_use_names_that_are_undefined_at_run_time():
     class Basket(Replicated):
+        items: Undefined[str]  # noqa: F821
+
         @command
         def fill(self, items: Undefined[str], count: int = 1) -> Basket: ...  # noqa: F821
 
@@ -149,3 +152,4 @@ def test_annotations_may_use_names_that_are_undefined_at_run_time():
 
     assert encode_call(Basket.fill, ["a"]) == encode_call(Basket.fill, items=["a"], count=1)
     assert not _needs_no_argument(read)
+    assert ("command", "fill", 2) in class_terms(Basket.__pyraft_schema__)
