@@ -7,7 +7,9 @@ thread logs it. Successful commands pay nothing for this.
 
 from __future__ import annotations
 
+import io
 import logging
+import os
 from collections import deque
 from contextlib import suppress
 from math import inf
@@ -33,10 +35,23 @@ class _NeedsSessionsError(Exception):
 
 def check_needs_no_sessions(capabilities: Capabilities, source: BinaryIO) -> None:
     """Raise an error for ``restore_failure`` if only ``Sessions`` can read the snapshot in ``source``."""
-    if lacks_sessions(capabilities) and hasattr(source, "peek"):
-        start = source.peek(64)[:64].removeprefix(b"upgrade-pyraft\n")
+    if lacks_sessions(capabilities):
+        start = _look_ahead(source, 64).removeprefix(b"upgrade-pyraft\n")
         if start.startswith(_SESSION_TABLE):
             raise _NeedsSessionsError
+
+
+def _look_ahead(source: Any, size: int) -> bytes:
+    """Return the next bytes of a buffered file without moving it, or nothing for any other stream.
+
+    ``peek`` would fill the buffer, and a ``restore`` that reads ``raw`` or the descriptor would miss those bytes.
+    """
+    with suppress(Exception):  # A custom stream may lack any of this, and ``restore`` reports a failing disk.
+        raw = source.raw
+        if type(raw) is io.FileIO:
+            return os.pread(raw.fileno(), size, source.tell())
+        return bytes(raw._pyraft_look_ahead(size))
+    return b""
 
 
 def describe_restore_error(error: BaseException) -> str:

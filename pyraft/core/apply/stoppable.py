@@ -49,10 +49,10 @@ class _StoppableReader(io.BufferedIOBase):
         self._source.close()
 
 
-def _checked(read: Callable[[Any], Any], is_stopping: Callable[[], bool]) -> Callable[[Any], Any]:
-    def checked(size: Any = None) -> Any:
+def _checked(read: Callable[..., Any], is_stopping: Callable[[], bool]) -> Callable[..., Any]:
+    def checked(*args: Any, **kwargs: Any) -> Any:
         if is_stopping():
             raise RaftShutdownError()
-        return read(-1 if size is None else size)
+        return read(*args, **kwargs)  # For an HTTP response, read() and read(-1) differ.
 
     return checked

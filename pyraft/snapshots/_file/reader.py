@@ -117,6 +117,10 @@ class _CheckedFile(io.RawIOBase):
         self._file.close()
         super().close()
 
+    def _pyraft_look_ahead(self, size: int) -> bytes:
+        """Return the next bytes, unverified, without consuming them. See core/apply/errors.py."""
+        return os.pread(self._file.fileno(), size, self._file.tell())
+
     def _next(self, size: int) -> bytes:
         with disk_errors(f"cannot read {self._path}"):
             chunk = self._file.read(size) or b""
