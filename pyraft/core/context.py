@@ -91,7 +91,7 @@ class NodeContext(NodeServices):
             transport.local_address,
             runtime.now,
             warn=lambda text: self.log.warning("%s", text),
-            transport_problems=transport.problems,
+            transport_problems=self._transport_problems,
         )
         self.peers_probed_at = -inf  # When the peers were last probed; see roles/probes.py.
         self.own_probes_received = 0  # The number of this server's own probes that it has received itself.
@@ -127,6 +127,12 @@ class NodeContext(NodeServices):
         self.is_periodic_work_due = False
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
+
+    def _transport_problems(self) -> list[str]:
+        """Return the problems that the transport reports. May be called from any thread."""
+        return (
+            self.run_diagnostic("list the transport's problems", lambda: [*self.transport.problems()]) or []
+        )
 
     def next_event(self, deadline: float) -> Any:
         """Return the next event for the current role, or None once ``deadline`` passes.
@@ -173,8 +179,8 @@ class NodeContext(NodeServices):
         self.is_periodic_work_due = False
         now = self.runtime.now()
         self.runtime.look_after_callers()
-        self.fsm.unread_errors.log_pending(now)
-        self.problems.log_periodically(now)
+        self.run_diagnostic("log the errors of commands", self.fsm.unread_errors.log_pending, now)
+        self.run_diagnostic("log the current problems", self.problems.log_periodically, now)
         self.transport._look_up_members(self.state.configuration)
 
     def _reject_foreign_log(self, rpc: IncomingRpc) -> bool:
@@ -376,7 +382,7 @@ class NodeContext(NodeServices):
                 for s in current.latest.servers
             )
             self.log.info("configuration changed index=%d members=[%s]", current.latest_index, members)
-            self.problems.warn_if_outgrown()
+            self.run_diagnostic("check the bootstrap list", self.problems.warn_if_outgrown)
 
 
 class _PendingTransfer(NamedTuple):

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from typing import Any, TypeVar
 
 from .._addresses import display_name
 from ..config import Config
@@ -22,6 +23,8 @@ from .notifier import Notifier
 from .state.divergences import Divergences
 from .state.node_state import NodeState, RaftState
 from .state.problems import Problems
+
+_T = TypeVar("_T")
 
 
 class NodeServices:
@@ -57,6 +60,22 @@ class NodeServices:
         # Each returns the number of commands in one of the queues before the log, and must not block.
         self.command_queues: list[Callable[[], int]] = []
         self.divergences = Divergences(runtime, state, self._on_divergence)
+        self._failed_diagnostics: set[str] = set()
+
+    def run_diagnostic(self, task: str, run: Callable[..., _T], *args: Any) -> _T | None:
+        """Return the result of code that only observes, or None if it raises. Its first error is logged.
+
+        Such code inspects the application and the platform, which may raise anything. Never pass a check that
+        protects data, because its error must stop the server.
+        """
+        try:
+            return run(*args)
+        except Exception:
+            if task not in self._failed_diagnostics:
+                self._failed_diagnostics.add(task)
+                with suppress(Exception):  # The application's log filter may have raised the first error.
+                    self.log.exception("failed to %s; the server keeps running", task)
+            return None
 
     def _on_divergence(self, divergence: Divergence) -> None:
         self.log.error("%s", divergence)

@@ -12,6 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -20,7 +21,10 @@ from .threads import Signal, in_thread_task
 _T = TypeVar("_T")
 
 _SECONDS_PER_THREAD = 0.001
-"""The interval between routine readings of all threads' clocks, per thread. This keeps their cost constant."""
+"""The process's CPU time between routine readings of all threads' clocks, per thread.
+
+This keeps their cost at a constant share, so an idle process hardly reads them.
+"""
 
 
 def thread_cpu(native_id: int | None) -> float | None:
@@ -33,6 +37,14 @@ def thread_cpu(native_id: int | None) -> float | None:
         return time.clock_gettime(~native_id << 3 | 6)
     except OSError:
         return None
+
+
+def _own_cpu() -> float:
+    """Return this thread's CPU seconds, or 0 if the platform has no such clock."""
+    try:
+        return time.thread_time()
+    except Exception:  # The error would count as a failure of the call that is measured.
+        return 0.0
 
 
 @dataclass(eq=False)
@@ -62,12 +74,12 @@ def timed_call(method: str, function: Callable[..., _T], *args: Any) -> _T:
     if not in_thread_task():  # A simulated task must not read real clocks.
         return function(*args)
     thread = threading.current_thread()
-    call = Call(method, thread.name, time.monotonic(), None, thread.native_id, time.thread_time())
+    call = Call(method, thread.name, time.monotonic(), None, thread.native_id, _own_cpu())
     _running.add(call)
     try:
         return function(*args)
     finally:
-        call.cpu_at_end, call.ended_at = time.thread_time(), time.monotonic()
+        call.cpu_at_end, call.ended_at = _own_cpu(), time.monotonic()
         _ended.append(call)  # First, so that a reader finds the call in at least one place.
         _running.discard(call)
 
@@ -104,14 +116,17 @@ class Sampler:
 
     def __init__(self) -> None:
         self._clocks, self._read_at = _thread_clocks(), time.monotonic()
+        self._cpu = self._cpu_at_reading = time.process_time()
+        self._collections = _full_collections()
 
     def wait(self, signal: Signal, timeout: float) -> Sample:
         """Wait up to ``timeout`` seconds for ``signal``, and return the measurements."""
         before = {call: call.cpu() for call in _running.copy()}
-        collections, cpu, began_at = _full_collections(), time.process_time(), time.monotonic()
+        # The counters carry over from the previous wait, because the process's clock is a sum over all threads.
+        cpu, collections, began_at = self._cpu, self._collections, time.monotonic()
         signal.wait(timeout)
-        now, cpu = time.monotonic(), time.process_time() - cpu
-        has_collected = _full_collections() > collections
+        now, self._cpu, self._collections = time.monotonic(), time.process_time(), _full_collections()
+        cpu, has_collected = self._cpu - cpu, self._collections > collections
         late = max(now - began_at - timeout, 0.0)
         calls = {
             call: call.cpu() - before.get(call, 0.0)
@@ -119,17 +134,24 @@ class Sampler:
             if call.ended_at is None or call.ended_at > began_at
         }
         threads, period = [], now - self._read_at
-        if late > timeout or period >= len(self._clocks) * _SECONDS_PER_THREAD:
+        if late > timeout or self._cpu - self._cpu_at_reading >= len(self._clocks) * _SECONDS_PER_THREAD:
             clocks = _thread_clocks()
-            threads = [(thread.name, used - self._clocks.get(thread, 0.0)) for thread, used in clocks.items()]
-            self._clocks, self._read_at = clocks, now
+            threads = [
+                (name, used - self._clocks.get(thread, ("", 0.0))[1])
+                for thread, (name, used) in clocks.items()
+            ]
+            self._clocks, self._read_at, self._cpu_at_reading = clocks, now, self._cpu
         return Sample(began_at, timeout, late, cpu, has_collected, calls, threads, period)
 
 
-def _thread_clocks() -> dict[threading.Thread, float]:
-    return {
-        thread: used for thread in threading.enumerate() if (used := thread_cpu(thread.native_id)) is not None
-    }
+def _thread_clocks() -> dict[threading.Thread, tuple[str, float]]:
+    """Return the name and the CPU seconds of each thread that can be inspected."""
+    clocks = {}
+    for thread in threading.enumerate():
+        with suppress(Exception):  # An application's subclass may use Thread's attributes for other purposes.
+            if (used := thread_cpu(thread.native_id)) is not None:
+                clocks[thread] = str(thread.name), used
+    return clocks
 
 
 def _full_collections() -> int:

@@ -14,11 +14,14 @@ from ..services import NodeLogger, NodeServices
 
 # Fractions of heartbeat_timeout.
 _SAMPLE_FRACTION = 0.1
+_IDLE_SAMPLE_FRACTION = 0.2
 _CALL_FRACTION = 0.25
 _PAUSE_FRACTION = 0.5
 
 _MIN_TIMEOUT = 0.3
 """Fractions of a shorter heartbeat timeout would report ordinary scheduling delays."""
+_IDLE_SHARE = 0.2
+"""A process that uses less than this share of a CPU is sampled less often, because wakeups are its main cost."""
 _BUSY_SECONDS = 10.0
 _BUSY_LATENESS = 0.008
 """In seconds. One computing thread, such as a caller in a loop, delays a timer by the switch interval of 5 ms."""
@@ -39,24 +42,31 @@ class PauseMonitor:
     def __init__(self, node: NodeServices, stopping: Signal) -> None:
         self._node = node
         self._stopping = stopping
-        self._sampler = Sampler() if isinstance(node.runtime, ThreadRuntime) else None
+        self._sampler: Sampler | None = None
+        self._fraction = _SAMPLE_FRACTION
         log = NodeLogger(logging.getLogger("pyraft.pauses"), {"state": node.state})
         self._warnings = PauseWarnings(lambda text: log.warning("%s", text))
 
     def wait(self, seconds: float) -> bool:
         """Wait for ``seconds``, and return whether the server is stopping."""
-        if self._sampler is None:
+        if not isinstance(self._node.runtime, ThreadRuntime):
             return self._stopping.wait(seconds)
+        end = self._node.runtime.now() + seconds
+        self._node.run_diagnostic("measure pauses", self._sample, seconds)
+        return self._stopping.wait(end - self._node.runtime.now())  # An error leaves some time.
+
+    def _sample(self, seconds: float) -> None:
+        self._sampler = self._sampler or Sampler()
         is_stopping = False
-        while seconds > 0 and not is_stopping:
-            # Check this first, because a pause just before the shutdown is reported with one more sample.
+        # A pause just before the shutdown is reported with one more sample.
+        while not is_stopping and (seconds > 0 or self._stopping.wait(0)):
             is_stopping = self._stopping.wait(0)
             timeout = self._node.config.heartbeat_timeout
-            step = min(_SAMPLE_FRACTION * max(timeout, _MIN_TIMEOUT), seconds)
+            step = min(self._fraction * max(timeout, _MIN_TIMEOUT), seconds)
             sample = self._sampler.wait(self._stopping, step)
             self._warnings.add(sample, timeout, has_peers=len(self._node.state.configuration.servers) > 1)
+            self._fraction = _IDLE_SAMPLE_FRACTION if sample.cpu < _IDLE_SHARE * step else _SAMPLE_FRACTION
             seconds -= step + sample.late
-        return is_stopping
 
 
 class PauseWarnings:
@@ -71,13 +81,13 @@ class PauseWarnings:
     def add(self, sample: Sample, heartbeat_timeout: float, has_peers: bool) -> None:
         """Record the next sample, and log the warnings that are due."""
         # Stay one sample behind: a late timer takes the GIL before the call that held it can return.
-        if self._previous is not None:
-            self._check_pause(self._previous, sample.ended_at, heartbeat_timeout, has_peers)
-        self._previous = sample
+        previous, self._previous = self._previous, sample
+        if previous is not None:
+            self._check_pause(previous, sample.ended_at, heartbeat_timeout, has_peers)
         self._period.append(sample)
         if sample.ended_at - self._period[0].began_at >= _BUSY_SECONDS:
-            self._check_busy(self._period)
-            self._period = []
+            period, self._period = self._period, []
+            self._check_busy(period)
 
     def _check_pause(self, pause: Sample, now: float, timeout: float, has_peers: bool) -> None:
         fraction = pause.late / max(timeout, _MIN_TIMEOUT)

@@ -37,6 +37,7 @@ class ProgressMonitor:
         self._persist_position: int | None = None
         self._persist_samples = 0
         self._fsm_problem = self._commit_problem = ""
+        self._reported = 0
 
     def stop(self) -> None:
         self._stopping.set()
@@ -52,19 +53,22 @@ class ProgressMonitor:
 
     def run(self, fsm_stack: Callable[[], str], snapshot_stack: Callable[[], str]) -> None:
         """Take samples until the server stops. The arguments return the stack traces of those threads."""
-        reported = 0
-        pauses = PauseMonitor(self._node, self._stopping)
+        node = self._node
+        pauses = PauseMonitor(node, self._stopping)
         while not pauses.wait(_INTERVAL):
-            self._node.is_periodic_work_due = True
-            self._sample_fsm(fsm_stack)
-            self._sample_persist(snapshot_stack)
-            self._sample_commit()
-            self._sample_command_time()
-            self._on_sample()
-            problems = self.problems()
-            if len(problems) > reported:
-                self._node.log.warning("%s", "; ".join(problems))
-            reported = len(problems)
+            node.is_periodic_work_due = True
+            node.run_diagnostic("check the state machine's progress", self._sample_fsm, fsm_stack)
+            node.run_diagnostic("check the snapshot's progress", self._sample_persist, snapshot_stack)
+            node.run_diagnostic("check the commit index", self._sample_commit)
+            node.run_diagnostic("check the time of commands", self._sample_command_time)
+            self._on_sample()  # This protects the state, so its errors are fatal.
+            node.run_diagnostic("log a stall", self._log_new_problems)
+
+    def _log_new_problems(self) -> None:
+        problems = self.problems()
+        if len(problems) > self._reported:
+            self._node.log.warning("%s", "; ".join(problems))
+        self._reported = len(problems)
 
     def _sample_fsm(self, stack: Callable[[], str]) -> None:
         fsm = self._node.fsm
@@ -75,7 +79,7 @@ class ProgressMonitor:
         if self._fsm_samples > _STALL_SAMPLES:
             self._fsm_problem = (
                 f"the state machine has made no progress for {(self._fsm_samples - 1) * _INTERVAL:.0f} s "
-                f"{fsm.describe_work()}: {_application_frames(stack())}. Unblock that code, or restart this server"
+                f"{fsm.describe_work()}: {self._locate(stack)}. Unblock that code, or restart this server"
             )
             fsm.stalled_at = position
 
@@ -89,8 +93,12 @@ class ProgressMonitor:
                 "FSMSnapshot.persist has written nothing for %.0f s: %s. The log grows until it returns. "
                 "Unblock that code, or restart this server",
                 self._persist_samples * _INTERVAL,
-                _application_frames(stack()),
+                self._locate(stack),
             )
+
+    def _locate(self, stack: Callable[[], str]) -> str:
+        # A leader gives way because of a stall, so the stall must be recorded even without its location.
+        return _application_frames(self._node.run_diagnostic("read a thread's stack", stack) or "")
 
     def _sample_commit(self) -> None:
         node, state = self._node, self._node.state

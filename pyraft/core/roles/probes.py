@@ -7,6 +7,8 @@ Main thread only, except for the short-lived threads that send the requests.
 
 from __future__ import annotations
 
+from functools import partial
+
 from ...configuration import Server
 from ...errors import RaftError, UnsupportedProtocolError
 from ...messages import StandingResponse
@@ -122,4 +124,4 @@ def _probe_voter(node: NodeContext, voter: Server) -> None:
         if isinstance(response, StandingResponse):
             node.problems.record_peer_configuration(voter.id, response.configuration)
 
-    node.spawn(f"ask-{voter.id}", run)
+    node.spawn(f"ask-{voter.id}", partial(node.run_diagnostic, "probe a voter", run))

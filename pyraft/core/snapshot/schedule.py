@@ -90,7 +90,7 @@ class SnapshotSchedule:
 
     def check_disks(self) -> None:
         """Log a warning if a disk is nearly full."""
-        self._disks.check(self._newest_size())
+        self._node.run_diagnostic("check the free disk space", self._disks.check, self._newest_size())
 
     def _exceeds_threshold(self, last: int, newest: int) -> bool:
         config = self._node.config
