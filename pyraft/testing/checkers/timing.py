@@ -184,7 +184,11 @@ class TimingChecker:
         for server in self._cluster.servers.values():
             tasks = self._cluster.scheduler.tasks(server.group)
             # A server needs these threads to receive messages and act on them.
-            required = [task for task in tasks if task.was_ever_held and _is_required_thread(task.name)]
+            required = [
+                task
+                for task in tasks
+                if (task.was_ever_held or task.waits_for) and _is_required_thread(task.name)
+            ]
             excused = min(self._delay_since_last_check(server, required), passed)
             is_excused = self._is_held(tasks, required) or self._is_starved(server, tasks)
             if is_excused or self._was_excused.get(server.id) or passed > max_gap:

@@ -322,11 +322,13 @@ class SimLock(AbstractContextManager[Any]):
         runtime, scheduler = self._runtime, self._runtime.scheduler
         runtime.enter()
         task = scheduler.current
-        while self._owner is not None:
-            task.waits_for = self
+        while (owner := self._owner) is not None:
             self._check_deadlock(task)
+            task.waits_for = self  # Set after the check, because ``is_held`` must never find a cycle.
             self._waiting.append(task)
+            held_before = owner.held_for(scheduler.time)
             scheduler.park(None, runtime.group)
+            task.inherit_delay(owner.held_for(scheduler.time) - held_before)
             task.waits_for = None
             if runtime.group.dead:
                 runtime.group.check_alive()

@@ -123,7 +123,7 @@ class LineHooks(Protocol):
 
 
 class OwnedLock(Protocol):
-    """The part of a lock that deadlock detection uses."""
+    """The part of a lock that tells for whom a task waits."""
 
     _owner: SimTask | None
 
@@ -218,10 +218,16 @@ class SimTask(Task):
         if not self._held_by:
             self._held_before += now - self._held_since
 
+    def inherit_delay(self, seconds: float) -> None:
+        """Record that the owner of a lock was held for ``seconds`` while this task waited for the lock."""
+        self._held_before += seconds
+        self.was_ever_held |= seconds > 0
+
     @property
     def is_held(self) -> bool:
-        """Whether a fault or a slow operation is holding the task."""
-        return self._held_by > 0
+        """Whether a fault or a slow operation is holding the task, or the owner of a lock that it waits for."""
+        owner = None if self.waits_for is None else self.waits_for._owner
+        return self._held_by > 0 or (owner is not None and owner.is_held)
 
     def held_for(self, now: float) -> float:
         """Return the total virtual seconds for which the task has been held."""
