@@ -9,7 +9,7 @@ import pickle
 import sys
 import threading
 from array import array
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -199,6 +199,47 @@ def test_failed_fsm_snapshot_leaves_no_snapshot_and_server_continues(state, erro
         cluster.write(2)
         assert raft.status().snapshot_index == 0
         assert cluster.members["n1"].snapshots.list() == []
+
+
+@pytest.mark.parametrize("error", [OSError, StorageError, RuntimeError])
+@pytest.mark.parametrize("lost", [b"middle", b"end"])
+def test_failed_write_to_a_custom_sink_fails_the_snapshot_although_persist_ignores_it(lost, error):
+    class ForgetfulStore(InmemSnapshotStore):
+        """A store whose sinks can still be written and closed after a failed write."""
+
+        def create(self, *args):
+            sink = super().create(*args)
+            write = sink.write
+
+            def write_or_fail(data):
+                if data == lost:
+                    raise error("the upload failed")
+                return write(data)
+
+            sink.write = write_or_fail
+            return sink
+
+    class Careless(FSMSnapshot):
+        def persist(self, sink):
+            for part in b"start", b"middle", b"end":
+                with suppress(error):
+                    sink.write(part)
+            sink.close()
+
+    class CarelessFSM(Recorder):
+        def snapshot(self):
+            return Careless()
+
+    settings = config(SINGLE_SERVER_TIMEOUT, trailing_logs=0)
+    with Cluster(["n1"], settings=settings, fsm=CarelessFSM, make_snapshots=ForgetfulStore) as cluster:
+        cluster.start().write(2)
+        leader = cluster.leader()
+
+        with pytest.raises(RaftError, match="the upload failed"):
+            leader.raft.snapshot().result(WAIT_TIMEOUT)
+
+        assert leader.snapshots.list() == []
+        assert leader.store.first_index() == 1
 
 
 def test_sink_accepts_any_buffer_type():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pyraft import RaftState
+from pyraft.messages import TimeoutNowRequest
 from tests.support.write_scripts import WriteScript, appends, is_leading
 
 FOREVER = 1000.0
@@ -147,6 +148,30 @@ def test_leader_whose_large_messages_are_lost_is_replaced():
         script.network.drop_large(n1.address, 1400)
         script.write(n1, b"x" * 2000)
         assert_replaced(script, n1, 4)
+
+
+def lose_two_transfers(script):
+    lost = script.intercept("lose request", lambda request: isinstance(request, TimeoutNowRequest), times=2)
+    script.until(lambda: lost.times == 1, 15)
+    return lost
+
+
+def test_leader_whose_state_machine_hangs_repeats_a_failed_transfer_after_a_pause():
+    with timed() as (script, n1, *_):
+        n1.fsm_delay = FOREVER
+        script.write(n1, b"a")
+        lost = lose_two_transfers(script)
+        script.run(5)
+        assert lost.times == 1, "transfers in quick succession would keep rejecting commands"
+        assert_replaced(script, n1, 18)
+
+
+def test_leader_that_cannot_commit_repeats_a_failed_transfer_soon():
+    with timed() as (script, n1, *_):
+        script.network.drop_large(n1.address, 1400)
+        script.write(n1, b"x" * 2000)
+        lose_two_transfers(script)
+        assert_replaced(script, n1, 8)
 
 
 def test_leadership_does_not_move_in_a_circle_if_all_lose_large_messages():

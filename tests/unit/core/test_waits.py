@@ -102,6 +102,25 @@ def test_the_block_absorbs_no_other_cancellation(raft, is_lost):
         asyncio.run(main())
 
 
+@pytest.mark.parametrize(
+    "error",
+    [KeyError(), TimeoutError(), RaftError("cleanup failed"), ExceptionGroup("tasks", [KeyError()])],
+    ids=repr,
+)
+def test_the_block_does_not_absorb_an_error_that_follows_its_cancellation(raft, error):
+    async def main():
+        with pytest.raises(type(error)):
+            async with await anext(raft.leaderships()):
+                raft.shutdown()
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    raise error
+        assert not asyncio.current_task().cancelling()
+
+    asyncio.run(main())
+
+
 def test_a_block_that_has_ended_is_not_canceled_and_a_late_one_is(raft):
     async def main():
         async with await anext(raft.leaderships()) as leadership:

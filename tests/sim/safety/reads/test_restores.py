@@ -4,6 +4,7 @@ from io import BytesIO
 
 import pytest
 
+from pyraft import RaftShutdownError
 from pyraft.configuration import Configuration
 from pyraft.core.state.leadership import Leadership
 from pyraft.snapshots import SnapshotMeta
@@ -72,6 +73,38 @@ def test_read_waits_until_an_aborted_restore_is_rolled_back(script, path):
     assert cluster.servers["n1"].fsm.data["k0"] == "backup"
     cluster.read_all("n1")
     cluster.finish()
+
+
+@pytest.mark.parametrize("ignores_errors", [False, True])
+def test_read_does_not_see_a_rollback_that_a_shutdown_interrupts(script, monkeypatch, ignores_errors):
+    cluster = script(3, "regular")
+    raft, fsm = cluster["n1"], cluster.servers["n1"].fsm
+
+    def restore_slowly(source):
+        fsm.data = {"k0": "partial"}
+        try:
+            while source.read(1):
+                cluster.scheduler.sleep(0.1)
+        except RaftShutdownError:
+            if not ignores_errors:
+                raise
+
+    cluster.hold("n1-fsm")
+    reads = [raft.read(lambda: fsm.data["k0"]), raft.read_index()]  # They are queued before the restore.
+    cluster.settle()
+    meta = SnapshotMeta("outside", 0, 1, Configuration(), 0, len(BACKUP))
+    restored = raft.restore(meta, BytesIO(BACKUP), timeout=0.01)
+    cluster.settle()
+    cluster.hold("n1-snap")
+    cluster.release("n1-fsm")
+    assert restored.exception(TIMEOUT)
+    monkeypatch.setattr(fsm, "restore", restore_slowly)
+    cluster.release("n1-snap")
+    assert fsm.data["k0"] == "partial"
+    assert not any(read.done() for read in reads)
+    raft.shutdown(0.5).result(TIMEOUT)
+    for read in reads:
+        assert isinstance(read.exception(0), RaftShutdownError), read.result()
 
 
 @pytest.mark.parametrize("arrival", ["before the snapshot", "before it is loaded", "after it is loaded"])

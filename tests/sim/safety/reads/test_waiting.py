@@ -1,10 +1,11 @@
 """No leadership starts on a stale state, and a waiting read misses no wake-up and sees only committed states."""
 
 from io import BytesIO
+from random import Random
 
 import pytest
 
-from pyraft import RaftShutdownError
+from pyraft import RaftShutdownError, ReadTimeoutError
 from pyraft.configuration import Configuration
 from pyraft.core.state.leadership import Leadership
 from pyraft.runtime.limits import Limits
@@ -88,33 +89,76 @@ def test_read_waits_across_an_election(script):
     assert [read.result(0) for read in reads] == ["v1"] * 3
 
 
-def test_snapshot_without_a_later_entry_wakes_the_read(script):
-    cluster = script(trailing_logs=0)
-    cluster["n1"]._state.log.limits = Limits(recent_entries=1, chunk_entries=0)
-    read = wait_for(cluster, "n3", "v2")
-    cluster.hold("n1-repl-n3")
-    cluster.network.reset("n1:7000", "n3:7000")
+@pytest.mark.parametrize("id", ["n1", "n2"])
+@pytest.mark.parametrize("obstacle", ["no quorum", "blocked state machine", "late first read"])
+def test_timeout_includes_the_first_read(script, id, obstacle):
+    cluster = script()
+    if obstacle == "no quorum":
+        cluster.partition([id])
+    else:
+        cluster.hold(f"{id}-fsm")
+    read = cluster[id].read(lambda: False, 0.2, until=bool)
+    cluster.run(0.15)
+    if obstacle == "late first read":
+        cluster.release(f"{id}-fsm")
+    assert not read.done()
+    assert isinstance(read.exception(0.1), ReadTimeoutError)
+
+
+def test_each_of_many_waits_ends_at_its_timeout_or_at_the_shutdown(script):
+    cluster = script(1)
+    raft, endless, timed = cluster["n1"], [], {}
+    for hundredths in Random(1).sample(range(20, 80), 60):  # The deadlines are pruned several times.
+        timeout = hundredths / 100
+        endless += raft.read(lambda: False, until=bool), raft.when_applied(1000)
+        timed[cluster.now + timeout] = raft.when_applied(1000, timeout)
+        raft.when_applied(raft.last_index + 1, timeout / 2)  # The write ends this wait, so it is pruned.
+        cluster.write("n1")
+    for deadline, wait in sorted(timed.items()):
+        assert isinstance(wait.exception(deadline + 0.005 - cluster.now), TimeoutError)
+    raft.shutdown().result(TIMEOUT)
+    assert all(isinstance(wait.exception(0), RaftShutdownError) for wait in endless)
+
+
+def send_a_snapshot_to_n3(cluster, leader):
+    """Make two writes that reach n3 only as a snapshot."""
+    cluster[leader]._state.log.limits = Limits(recent_entries=1, chunk_entries=0)
+    cluster.hold(f"{leader}-repl-n3")
+    cluster.network.reset(f"{leader}:7000", "n3:7000")
     cluster.settle()
-    cluster.write("n1")
-    index = cluster.write("n1")
-    cluster["n1"].snapshot().result(TIMEOUT)
+    cluster.write(leader)
+    cluster.write(leader)
+    cluster[leader].snapshot().result(TIMEOUT)
     cluster.settle()
     cluster.finish()
-    assert read.result(5 * TIMEOUT) == "v2"
-    assert cluster["n3"].status().snapshot_index == cluster["n1"].last_index == index
+    cluster.run_until(
+        lambda: cluster["n3"].status().snapshot_index == cluster[leader].last_index, 5 * TIMEOUT
+    )
+
+
+def test_each_snapshot_without_a_later_entry_wakes_the_read(script):
+    cluster = script(trailing_logs=0)
+    first, second = wait_for(cluster, "n3", "v2"), wait_for(cluster, "n3", "v4")
+    send_a_snapshot_to_n3(cluster, "n1")
+    assert first.result(TIMEOUT) == "v2"
+    cluster.elect("n2", "n3")  # n1 would now keep its log for n3.
+    send_a_snapshot_to_n3(cluster, "n2")
+    assert second.result(TIMEOUT) == "v4"
 
 
 @pytest.mark.parametrize("id", ["n1", "n2"])
 def test_restore_wakes_the_read_only_once_it_is_committed(script, id):
     cluster = script(5)
-    read = wait_for(cluster, id, "backup")
-    cluster.hold("n1-repl-n[345]")
-    restore(cluster.servers["n1"])
-    cluster.run_until(lambda: cluster.servers[id].fsm.data[KEY] == "backup", TIMEOUT / 2)
-    cluster.settle()
-    assert not read.done()
-    cluster.finish()
-    assert read.result(TIMEOUT) == "backup"
+    for _ in range(2):  # The confirmation of one restore says nothing about the next.
+        cluster.write("n1")
+        read = wait_for(cluster, id, "backup")
+        cluster.hold("n1-repl-n[345]")
+        restore(cluster.servers["n1"])
+        cluster.run_until(lambda: cluster.servers[id].fsm.data[KEY] == "backup", TIMEOUT / 2)
+        cluster.settle()
+        assert not read.done()
+        cluster.finish()
+        assert read.result(TIMEOUT) == "backup"
 
 
 def defer_a_pass(cluster, value):
