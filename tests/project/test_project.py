@@ -222,6 +222,13 @@ def test_no_file_contains_forbidden_text(what, pattern):
     assert found == [], f"{what}:\n" + "\n".join(found)
 
 
+def test_package_opens_no_sqlite_connection_that_a_tracer_can_wrap():
+    connect = re.compile(rb"\b(?:sqlite3|dbapi2)(?:\.| import .*\b)connect\b")
+    found = [path for path in (PROJECT / "pyraft").rglob("*.py") if connect.search(path.read_bytes())]
+
+    assert found == [], "use sqlite3.Connection; see pyraft/store/sqlite/__init__.py"
+
+
 def project_files() -> Iterator[Path]:
     """Yield the files tracked by git or, without git, all files except build artifacts."""
     listed = None

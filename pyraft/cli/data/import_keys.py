@@ -68,7 +68,7 @@ def import_keys(options: Namespace) -> int:
     name = "standard input" if options.file == "-" else printable(options.file)
     importer = _Importer(options)
     try:
-        with _interrupt_on_sigterm(), closing(sqlite3.connect("")) as staged:
+        with _interrupt_on_sigterm(), closing(sqlite3.Connection("")) as staged:
             client = open_client(options, _SESSION_SECONDS)
             try:
                 with _open(options.file, name) as file, ProgressLine("validate", 0, logs=True) as progress:

@@ -87,11 +87,11 @@ class Database:
             self._file, self._wal, self._shm = (
                 _open(descriptors, f"{path}{end}") for end in ("", "-wal", "-shm")
             )
-            self._checkpointer = sqlite3.connect(path, timeout=0, check_same_thread=False)
+            self._checkpointer = sqlite3.Connection(path, timeout=0, check_same_thread=False)
             connections.callback(self._checkpointer.close)
             self._checkpointer.execute("PRAGMA synchronous = NORMAL")
             self._checkpointer.execute("PRAGMA checkpoint_fullfsync = ON")
-            self._read_only = sqlite3.connect(read_only_uri(path), uri=True, check_same_thread=False)
+            self._read_only = sqlite3.Connection(read_only_uri(path), uri=True, check_same_thread=False)
             connections.callback(self._read_only.close)
             self._read_only.execute("PRAGMA schema_version").fetchall()  # This opens the WAL. See close().
             connections.pop_all()
@@ -198,7 +198,9 @@ class View:
     ) -> None:
         self._database = database
         with ExitStack() as undo:
-            self.connection = sqlite3.connect(read_only_uri(database.path), uri=True, check_same_thread=False)
+            self.connection = sqlite3.Connection(
+                read_only_uri(database.path), uri=True, check_same_thread=False
+            )
             undo.enter_context(closing(self.connection))
             if configure is not None:  # Some pragmas fail inside a transaction.
                 configure_reader(self.connection, configure)

@@ -52,7 +52,7 @@ def ensure_temporary_directory(fallback: Path) -> None:
     """
     if _temporary_file_error() is None:
         return
-    with closing(sqlite3.connect(":memory:")) as db:
+    with closing(sqlite3.Connection(":memory:")) as db:
         # This setting is for the whole process. SQLite reads SQLITE_TMPDIR only when it is loaded.
         db.execute(f"PRAGMA temp_store_directory = {quote(str(fallback))}")
     if error := _temporary_file_error():
@@ -64,7 +64,7 @@ def ensure_temporary_directory(fallback: Path) -> None:
 
 def _temporary_file_error() -> sqlite3.Error | None:
     # An unnamed database moves to a temporary file once it outgrows its cache.
-    with closing(sqlite3.connect("")) as db:
+    with closing(sqlite3.Connection("")) as db:
         try:
             db.executescript("PRAGMA cache_size = 1; CREATE TABLE probe AS SELECT zeroblob(100000)")
         except sqlite3.OperationalError as error:

@@ -147,9 +147,9 @@ def copy_database(
             # The name is removed before the copy starts, so that a killed process leaves no data behind.
             with NamedTemporaryFile(dir=directory, prefix="import-") as named:
                 copy = undo.enter_context(open(named.name, "rb+"))
-                target = connections.enter_context(closing(sqlite3.connect(named.name)))
+                target = connections.enter_context(closing(sqlite3.Connection(named.name)))
                 # This one reads nothing before the copy is complete, so it adopts the copy's text encoding.
-                finished = connections.enter_context(closing(sqlite3.connect(named.name)))
+                finished = connections.enter_context(closing(sqlite3.Connection(named.name)))
                 target.executescript(_NO_JOURNAL)
             if isinstance(source, Path):
                 _back_up(source, target, check)
@@ -205,7 +205,7 @@ def _back_up(path: Path, target: sqlite3.Connection, check: Callable[[], None]) 
 
 
 def _connect(path: Path, option: str) -> closing[sqlite3.Connection]:
-    return closing(sqlite3.connect(f"{read_only_uri(path)}&{option}", uri=True))
+    return closing(sqlite3.Connection(f"{read_only_uri(path)}&{option}", uri=True))
 
 
 def _probe(path: Path, option: str) -> int:

@@ -86,7 +86,7 @@ def _read_copy(path: Path, verify: bool) -> dict[bytes, bytes] | None:
 
 
 def _read(uri: str, path: Path, verify: bool) -> dict[bytes, bytes]:
-    with closing(sqlite3.connect(uri, uri=True)) as db:
+    with closing(sqlite3.Connection(uri, uri=True)) as db:
         if verify:
             _verify(db, path)
         if not db.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (METADATA,)).fetchall():

@@ -43,7 +43,7 @@ class SchemaEdits:
         self, script: str, configure: Callable[[sqlite3.Connection], None]
     ) -> tuple[list[_Clause], list[str]]:
         """Return the clauses that ``script`` creates, and the errors of its statements."""
-        with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        with closing(sqlite3.Connection(":memory:", isolation_level=None)) as connection:
             with suppress(Exception):  # It may expect a file, or the tables.
                 configure(connection)
             connection.set_authorizer(None)

@@ -668,7 +668,7 @@ class Writer(sqlite3.Connection):
             )
             raise ValueError(name)
         if self._plain is None:
-            self._plain = sqlite3.connect(":memory:", check_same_thread=False)
+            self._plain = sqlite3.Connection(":memory:", check_same_thread=False)
         return self._plain.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).fetchone()[
             0
         ]
