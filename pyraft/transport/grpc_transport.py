@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from inspect import unwrap
 from typing import Any, BinaryIO
 
 import grpc
@@ -339,10 +340,10 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         # TLS verifies the peer's certificate against the authority.
         options = [*self._channel_options, ("grpc.default_authority", grpc_authority(address))]
         if self._certificates is None:
-            return grpc.insecure_channel(target, options=options)
+            return _untraced(grpc.insecure_channel)(target, options=options)
         tls = self._certificates.current()
         credentials = grpc.ssl_channel_credentials(tls.ca, tls.private_key, tls.certificate)
-        return grpc.secure_channel(target, credentials, options=options)
+        return _untraced(grpc.secure_channel)(target, credentials, options=options)
 
     def _check_for_threads(self, label: str) -> None:
         """Check that the threads needed for a stream can be started.
@@ -556,6 +557,15 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         if not isinstance(response, RaftError) and not accepts_early_response(context):
             drain(receiver)
         return response
+
+
+def _untraced(new_channel: Callable[..., grpc.Channel]) -> Callable[..., grpc.Channel]:
+    """Return gRPC's own function if a tracer has wrapped it.
+
+    The streams of a traced channel may lack ``cancel()``, as in opentelemetry-instrumentation-grpc 0.61b0.
+    """
+    original: Callable[..., grpc.Channel] = unwrap(new_channel)
+    return original
 
 
 def _lane(request: Request) -> Lane:
