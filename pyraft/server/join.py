@@ -42,6 +42,7 @@ receives the removal of its own ID while it catches up.
 _CLUSTER_FOUND = b"cluster found"
 """The marker's content once a server that could bootstrap has chosen to join. A restart must not reverse that."""
 _SEARCH_SECONDS = 5.0
+_SEARCH_RETRY_SECONDS = 0.2
 _POLL_SECONDS = 0.01
 _RETRY_SECONDS = 1.0
 _JOIN_TIMEOUT = 60.0
@@ -240,6 +241,8 @@ class JoinTargets:
     def search(self, raft: Raft, min_index: int, stopping: Signal) -> tuple[bool, list[str]]:
         """Ask all addresses at once for a log that reaches ``min_index``, so that a silent one hides no other.
 
+        An address that fails is asked again until the time is up, because its server may be starting too.
+
         Returns:
             Whether a cluster exists, and the addresses at which a server did not disclose its log.
         """
@@ -256,18 +259,26 @@ class JoinTargets:
                         found.set()
                 answered.append(target)
 
-        def ask_all(address: str) -> None:
+        def all_answer(address: str) -> bool:
             answered: list[_JoinTarget] = []
             targets, turn = self._targets_at(address, _SEARCH_SECONDS), self._runtime.lock()
             for task in [spawn(partial(ask, target, answered, turn)) for target in targets]:
                 task.join(None)
-            if len(answered) == len(targets):
-                empty.add(address)
+            return len(answered) == len(targets)
 
-        for task in [spawn(partial(ask_all, address)) for address in self._addresses]:
-            while (
-                not (found.wait(0) or raft.leader_id or stopping.wait(0)) and self._runtime.now() < deadline
-            ):
+        def is_over() -> bool:
+            return bool(
+                found.wait(0) or raft.leader_id or stopping.wait(0) or self._runtime.now() >= deadline
+            )
+
+        def keep_asking(address: str) -> None:
+            while not all_answer(address):
+                if stopping.wait(_SEARCH_RETRY_SECONDS) or is_over():
+                    return
+            empty.add(address)
+
+        for task in [spawn(partial(keep_asking, address)) for address in self._addresses]:
+            while not is_over():
                 if task.join(_POLL_SECONDS):
                     break
         unknown = [address for address in self._addresses if address not in empty]

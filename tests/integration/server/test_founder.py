@@ -12,6 +12,7 @@ import pytest
 from pyraft import Raft, Store
 from pyraft._advice import to_cli_advice
 from pyraft.server import AccessList, Server
+from pyraft.server.join import JoinTargets
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
@@ -74,7 +75,7 @@ def test_founder_joins_a_cluster_that_is_listed_after_dead_servers(tmp_path, lis
 def test_founder_returns_to_its_cluster_after_losing_its_disk(tmp_path, listener, silent, is_told):
     own, others = free_address(), [free_address(), free_address()]
     with ExitStack() as stack:
-        with founder(tmp_path, others, own) as first:
+        with founder(tmp_path, None, own) as first:
             for id, address in zip(("n2", "n3"), others, strict=True):
                 last = stack.enter_context(server(tmp_path, id, address, join=own))
                 assert last._joining.join(WAIT_TIMEOUT)
@@ -95,6 +96,19 @@ def test_cluster_without_a_leader_counts_and_is_remembered_after_a_restart(tmp_p
         assert not voters(empty)
 
 
+def test_founder_keeps_asking_a_member_that_starts_later(tmp_path, monkeypatch):
+    with running(tmp_path, 1) as (first,):
+        where = first.raft.status().address
+    rounds, targets_at = [], JoinTargets._targets_at
+    monkeypatch.setattr(JoinTargets, "_targets_at", lambda *args: rounds.append(args) or targets_at(*args))
+    monkeypatch.setattr("pyraft.server.server._DECISION_SECONDS", 0)
+    with founder(tmp_path, where) as empty:
+        eventually(lambda: len(rounds) > 1 or voters(empty), "a connection has been refused")
+        assert not voters(empty)
+        with server(tmp_path, "n1", where):
+            eventually(lambda: voters(empty) == {"n1", "f"}, "the server has joined")
+
+
 def test_cluster_behind_a_token_counts(tmp_path):
     rights = AccessList([("ann", "admin", hashlib.sha256(b"ann").hexdigest())])
     with running(tmp_path, 1, rights=rights) as (first,), founder(tmp_path, first.clients) as empty:
@@ -113,8 +127,8 @@ def test_cluster_without_a_gateway_counts(tmp_path):
 def test_first_start_founds_a_cluster(tmp_path, monkeypatch, caplog, listener, silent, target):
     own, where = free_address(), free_address()
     with ExitStack() as stack:
-        if target == "silent":
-            where = silent
+        if target in ("down", "silent"):
+            where = silent if target == "silent" else where
             monkeypatch.setattr("pyraft.server.join._SEARCH_SECONDS", 0.1)
         elif target == "itself":
             where = own.replace("127.0.0.1", "127.1")
@@ -128,12 +142,13 @@ def test_first_start_founds_a_cluster(tmp_path, monkeypatch, caplog, listener, s
     assert ("could not determine" in caplog.text) is (target in ("down", "silent"))
 
 
-def test_stop_during_the_search_founds_nothing(tmp_path, silent):
+def test_stop_during_the_search_founds_nothing(tmp_path, monkeypatch, silent):
     async def start_and_stop():
         async with founder(tmp_path, silent) as empty:
             return empty
 
     assert not voters(asyncio.run(start_and_stop()))
+    monkeypatch.setattr("pyraft.server.join._SEARCH_SECONDS", 0.1)
     with founder(tmp_path, free_address()) as first:
         assert voters(first) == {"f"}
 
