@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from contextlib import contextmanager, suppress
+from itertools import takewhile
 
 import pytest
 
-from pyraft import Client, CommandFailedError, ConfigError, NotAppliedError, RaftState, Store
+from pyraft import (
+    Client,
+    CommandFailedError,
+    ConfigError,
+    NotAppliedError,
+    RaftState,
+    Replicated,
+    Store,
+    command,
+)
 from pyraft.server import Server
 from pyraft.server.gateway.survey import PROBE_TIMEOUT, Features, find_lacking
-from pyraft.store import commands, encode_call
-from pyraft.store.versions import MAX_VERSION
+from pyraft.store import SqliteFSM, commands, encode_call
+from pyraft.store.versions import MAX_VERSION, raise_version
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.deployments import Deployment
 from tests.support.gateways import Scenario, followers, report_old_version, scenario
@@ -59,6 +69,57 @@ def test_first_command_of_a_new_cluster_is_applied_at_the_highest_version(tmp_pa
         client.put("a", b"1").result()
 
         assert max(server.fsm.cluster_version for server in servers) == MAX_VERSION
+
+
+class InMemory(Replicated):
+    @command
+    def touch(self) -> None:
+        pass
+
+
+class OnDisk(SqliteFSM):
+    schema = "CREATE TABLE items (name)"
+
+    @command
+    def touch(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+@pytest.mark.parametrize("is_leader", [True, False])
+@pytest.mark.parametrize("code", [InMemory, OnDisk])
+def test_first_call_through_raft_apply_is_applied_at_the_highest_version(code, is_leader, has_store):
+    sim = Deployment(has_store, code)
+    with before_the_first_election(sim) as cluster:
+        cluster.leader()
+        cluster.run(1)
+        sim.open_all()
+        raft = (cluster.leader() if is_leader else followers(sim)[0]).raft
+        sim.wait(raft.apply(call := encode_call(code.touch), timeout=10, forward=True))
+
+        leader = cluster.leader().raft
+        logs = map(leader._node.context.state.log.stored, range(1, leader.last_index + 1))
+        earlier = takewhile(lambda log: log.data != call, logs)
+        assert raise_version(MAX_VERSION) in [log.extensions for log in earlier]
+
+
+@pytest.mark.parametrize("obstacle", ["old member", "member down", "leader declines"])
+def test_first_call_through_raft_apply_runs_if_the_version_does_not_rise(obstacle):
+    sim = Deployment(code=InMemory)
+    with before_the_first_election(sim) as cluster:
+        cluster.leader()
+        cluster.run(1)
+        caller, other = followers(sim)
+        sim.open_all()
+        if obstacle == "old member":
+            report_old_version(sim.gateway(other))
+        elif obstacle == "member down":
+            cluster.crash(other)
+        else:
+            cluster.leader().raft._node.context.is_founder = False
+
+        sim.wait(caller.raft.apply(encode_call(InMemory.touch), timeout=10, forward=True))
+        assert max(versions(sim)) < MAX_VERSION
 
 
 @pytest.mark.parametrize("ttl", [0, 60], ids=["direct", "proposal"])

@@ -22,7 +22,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from ....errors import NotAppliedError, UnsupportedProtocolError
+from ....errors import NotAppliedError, NotLeaderError, UnsupportedProtocolError
 from ....futures import RaftFuture
 from ....log import Log
 from ....raft import Raft
@@ -51,6 +51,8 @@ _log = logging.getLogger(__name__)
 RETRY_SECONDS = 1.0
 _ROLLBACK_SECONDS = 3600.0
 _POLL_SECONDS = 60.0
+_FOLLOWER_WAIT_SECONDS = 2 * RETRY_SECONDS
+"""How long a follower waits for the leader's ``tick`` to raise the version of a new cluster."""
 _STORE = Features(SIDE_STORE, store=True)
 
 _Step = tuple[Features, Log | None]
@@ -268,6 +270,28 @@ class ClusterVersions:
             return self.require(Features(max(due, default=INITIAL_VERSION)))
 
         return self._then(self.surveyor.survey(), evaluate)
+
+    def settle(self) -> RaftFuture[None]:
+        """Return a future that resolves once a new cluster has taken the highest version, or has failed to."""
+        settled: RaftFuture[None] = RaftFuture(self._runtime)
+        deadline = self._runtime.now() + _FOLLOWER_WAIT_SECONDS
+
+        def attempt(caught_up: Any = None) -> None:
+            is_cut_off = caught_up is not None and caught_up.exception() is not None
+            if self.surveyor.is_new_cluster and self.current < MAX_VERSION and not is_cut_off:
+                self.raise_if_due().add_done_callback(wait_for_leader)
+            else:
+                settled.try_set_result(None)
+
+        def wait_for_leader(raised: Any) -> None:
+            # This error means that no member stands in the way. Unlike a tick, a read also ends at shutdown.
+            if isinstance(raised.exception(), NotLeaderError) and self._runtime.now() < deadline:
+                self._raft.read_index(PROBE_TIMEOUT).add_done_callback(attempt)
+            else:
+                settled.try_set_result(None)
+
+        attempt()
+        return settled
 
     def _log_success(self, applied: Any) -> None:
         if applied.exception() is None:

@@ -145,6 +145,9 @@ class CommandRequirements:
         def start(caught_up: RaftFuture[Any]) -> Any:
             if not isinstance(caught_up.exception(), UnsupportedProtocolError):  # See ``check_caught_up``.
                 caught_up.result()
+            return self._then(self._versions.settle(), check)
+
+        def check(_: object) -> Any:
             self._has_caught_up = True
             return self._check_direct(commands) if self._manifests.is_enabled else [None] * len(commands)
 
