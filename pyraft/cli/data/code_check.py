@@ -227,8 +227,9 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
     if (on_disk := disk_state(fsm)) is not None:
         disk = DiskFsm(runtime, on_disk, _copy_state(Path(str(store.directory), STATE_FOLDER), opened))
         opened.callback(disk.close)
+        # The directory does not record max_append_entries, and only single commands are within every limit.
         start = open_disk_state(
-            runtime, id, fsm, disk, store, DiscardedWrites(store), state.snapshots
+            runtime, id, fsm, disk, store, DiscardedWrites(store), state.snapshots, max_batch=1
         ).position
     else:
         check_not_on_disk(state.hard_state, fsm)

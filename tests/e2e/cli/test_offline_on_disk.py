@@ -14,7 +14,17 @@ from random import Random
 
 import pytest
 
-from pyraft import Config, ConfigError, Configuration, CorruptStoreError, Log, Raft, Store, recover_cluster
+from pyraft import (
+    BatchingFSM,
+    Config,
+    ConfigError,
+    Configuration,
+    CorruptStoreError,
+    Log,
+    Raft,
+    Store,
+    recover_cluster,
+)
 from pyraft.configuration import encode_configuration
 from pyraft.core.apply.disk_fsm import POSITION_KEY
 from pyraft.core.state.checkpoint import CHECKPOINT_KEY
@@ -86,6 +96,23 @@ def items_after_a_start(folder):
         raft.wait_for_leader(timeout=WAIT_TIMEOUT)
         raft.barrier().result(WAIT_TIMEOUT)
         return fsm.items()
+
+
+class OneByOne(Orders, BatchingFSM):
+    def apply_batch(self, logs):
+        assert len(logs) == 1
+        return [self.apply(logs[0])]
+
+
+def test_check_rebuilds_a_state_within_any_batch_limit(tmp_path, capsys):
+    settings = {"max_append_entries": 1, "snapshot_threshold": 1, "snapshot_interval": 0.01}
+    with open_server(tmp_path, OneByOne(), **settings) as raft:
+        for item in ITEMS[:3]:
+            raft.apply(item.encode(), timeout=WAIT_TIMEOUT, forward=True).result()
+        eventually(lambda: raft.status().snapshot_index == raft.last_index, "a checkpoint covers the log")
+    shutil.rmtree(tmp_path / "state")
+
+    assert "opened a copy" in pyraft(capsys, "check", tmp_path, "--fsm", f"{__name__}:OneByOne").out
 
 
 def replace_state(folder, source):
