@@ -51,6 +51,7 @@ nav:
       - operations/security.md
       - operations/monitor.md
       - operations/change-membership.md
+      - operations/change-all-addresses.md
       - operations/replace-a-disk.md
       - operations/repair-a-diverged-member.md
       - operations/upgrade.md

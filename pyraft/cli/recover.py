@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
+import sys
 from argparse import Namespace
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
@@ -35,7 +37,7 @@ from .offline import (
     read_state,
     without_logging,
 )
-from .output import confirm, format_size, print_out, printable
+from .output import confirm, format_size, print_out, print_safely, printable
 
 
 def recover(options: Namespace) -> int:
@@ -65,6 +67,13 @@ def recover(options: Namespace) -> int:
         print_out(
             f"The safety copy does not include data that {' or '.join(flags)} keeps outside "
             f"{printable(directory)}. Copy that data yourself before you continue."
+        )
+    if options.file is None:
+        print_safely(
+            f"If {printable(id)} has a new address, run this command with a FILE that contains "
+            f'[{{"id": {json.dumps(id)}, "address": "HOST:PORT"}}]. Otherwise the other servers will not be able '
+            "to reach it.",
+            sys.stderr,
         )
     confirm(
         options,
@@ -274,7 +283,8 @@ def _print_next_steps(id: str, members: Configuration, state: StoppedServer, use
         from .._advice import shell_word  # Import late: it is slow to load and needed only here.
 
         print_out(
-            "Step 4. Start the other servers with empty directories, and with --join instead of --members:"
+            "Step 4. Start the other servers with empty directories, and with --join instead of --members. "
+            "Correct any --address that has changed:"
         )
         for server in others:
             print_out(

@@ -26,6 +26,7 @@ from tests.support.serve_processes import STABLE_OPTIONS, is_ready
 
 PAGES = {
     "backup-and-restore.md": {},
+    "change-all-addresses.md": {"pyraft put colour red": ["n1"], "pyraft check data/n1": ["n2", "n3"]},
     "change-membership.md": {
         "pyraft members lead n4": ["n1"],
         "pyraft get colour --servers 127.0.0.1:7103": ["n2", "n3"],
@@ -102,6 +103,9 @@ class ProcessRunner:
             self.stop_server(id)
         command, _, target = command.partition(" > ")
         name, *arguments = shlex.split(self.localize(command))
+        if name == "echo":
+            Path(target).write_text(" ".join(arguments))
+            return
         if name == "curl":
             done = subprocess.run(
                 [name, *arguments], capture_output=True, text=True, timeout=2 * WAIT_TIMEOUT
@@ -142,8 +146,9 @@ class InProcessRunner(ProcessRunner):
 
     def run(self, command, printed, capsys):
         if command.startswith("pyraft members lead "):  # A server that joins is ready before it is a voter.
-            id = command.split()[-1]
-            eventually(lambda: members_of(self.servers[id].raft).get(id) is Suffrage.VOTER, f"{id} votes")
+            raft = self.servers[command.split()[-1]].raft
+            joiners = [id for id, server in self.servers.items() if server._join]
+            eventually(lambda: all(members_of(raft).get(id) is Suffrage.VOTER for id in joiners), "they vote")
         super().run(command, printed, capsys)
 
 
