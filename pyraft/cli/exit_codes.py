@@ -8,6 +8,8 @@ SUCCESS, NEGATIVE, USAGE, NOT_APPLIED, UNKNOWN, CORRUPT = range(6)
 In order: success; negative result, such as a missing key; usage error; not applied, so a retry is safe;
 outcome unknown; corruption or divergence found.
 """
+INTERRUPTED = 130
+"""128 + SIGINT, as in a shell."""
 
 
 class ExitError(Exception):

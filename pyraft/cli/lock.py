@@ -29,6 +29,7 @@ from ..runtime.resolver import Resolver
 from .cluster import read_token, tls_contexts
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
 from .output import print_safely, strip_quotes
+from .process import ProgramInterrupt
 
 _TERMINATE_FRACTION, _KILL_FRACTION = 0.4, 0.1
 """The fractions of the ttl that remain when the program receives SIGTERM and SIGKILL, respectively."""
@@ -65,7 +66,7 @@ def lock(options: Namespace) -> int:
             note = options.note.encode("utf-8", "surrogateescape")
             cluster_lock = client.lock(options.name, slots=options.slots, note=note, timeout=options.wait)
             with cluster_lock as hold:
-                code = _run(options.program, hold, options.ttl)
+                code, interrupt = _run(options.program, hold, options.ttl)
                 if hold.is_lost:
                     raise ExitError(UNKNOWN, f"lost lock {options.name!r}; the program was stopped")
                 if code is None:
@@ -74,7 +75,9 @@ def lock(options: Namespace) -> int:
                         f"failed to renew lock {options.name!r} in time; the program was stopped and may not "
                         "have finished",
                     )
-                return code
+        if interrupt is not None:
+            raise interrupt
+        return code
     except LockTimeoutError as error:
         raise ExitError(NEGATIVE, str(error)) from error
     except (ConfigError, UnsupportedProtocolError) as error:
@@ -87,8 +90,13 @@ def lock(options: Namespace) -> int:
         raise ExitError(NEGATIVE, str(error)) from error
 
 
-def _run(program: list[str], hold: Hold, ttl: float) -> int | None:
-    """Run ``program`` and return its exit code, or None if it was stopped because the lock could expire."""
+def _run(program: list[str], hold: Hold, ttl: float) -> tuple[int | None, KeyboardInterrupt | None]:
+    """Run ``program``.
+
+    Returns:
+        Its exit code, or None if it was stopped because the lock could expire. If it died of SIGINT, also the
+        exception to raise once the lock has been released.
+    """
     from .lock_exec import heeded_interrupts  # It needs Unix, but open_client is used on Windows too.
 
     # Both variables hold the fencing token. Existing scripts read the older name, PYRAFT_TOKEN_OF_LOCK.
@@ -109,7 +117,7 @@ def _run(program: list[str], hold: Hold, ttl: float) -> int | None:
                 command, env=environment, process_group=0, close_fds=False
             )
         try:
-            return _supervise(supervisor, channel, hold, ttl, deadline)
+            return _supervise(supervisor, channel, hold, ttl, deadline), _read_interrupt(channel)
         finally:
             _disconnect(channel)
             supervisor.wait()
@@ -122,8 +130,9 @@ def _supervise(
 
     hold.when_lost(partial(_disconnect, channel))
     group = 0
-    with suppress(OSError, ValueError):  # The supervisor sends no pid if the program fails to start.
-        group = int(channel.recv(64))
+    # The supervisor sends no pid if the program fails to start. A buffer would swallow its next line.
+    with suppress(OSError, ValueError), channel.makefile("rb", buffering=0) as messages:
+        group = int(messages.readline())
     is_stopped = False
     # A stopped process cannot renew the lock.
     with _handling(dict.fromkeys(STOPS, signal.SIG_IGN)):
@@ -144,6 +153,14 @@ def _supervise(
             code = 128 - code
         Terminal(os.getpgrp(), group).give_back()
     return None if is_stopped or is_overdue else code
+
+
+def _read_interrupt(channel: socket.socket) -> KeyboardInterrupt | None:
+    """Return the exception for the last line of a supervisor that has exited, if it sent one."""
+    with suppress(OSError):
+        if line := channel.recv(64, socket.MSG_DONTWAIT):
+            return ProgramInterrupt() if line == b"typed\n" else KeyboardInterrupt()
+    return None
 
 
 def _extend_deadline(channel: socket.socket, hold: Hold, ttl: float) -> float:

@@ -7,6 +7,7 @@ even if ``pyraft lock`` is killed or paused. The two communicate in lines over a
 - The supervisor sends the program's pid, which is also the ID of the program's process group.
 - ``pyraft lock`` sends ``signal NUMBER`` for the group, and ``deadline TIME`` by ``time.monotonic``.
 - When the deadline passes or the socket closes, the supervisor kills all processes.
+- If the program dies of SIGINT, the supervisor ends with ``typed`` after a Ctrl-C in that group, or else ``signaled``.
 
 On Linux, the supervisor finds every descendant of the program. Elsewhere, it sees only the process group.
 
@@ -26,6 +27,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_SI_KERNEL = 0x80
+"""The ``si_code`` on Linux of a signal that the terminal sent."""
+_SAW_CTRL_C = 0x40
+"""A flag in the exit code of a witness, above the number of the signal."""
 _POLL_INTERVAL = 0.02
 _INTERRUPTS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 STOPS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
@@ -64,6 +69,9 @@ def main(channel: int, callers_group: int, command: list[str]) -> int:
     with suppress(OSError):
         os.write(channel, b"%d\n" % process.pid)
     code = process.returncode = supervisor.run()
+    if code == -signal.SIGINT:
+        with suppress(OSError):
+            os.write(channel, b"typed\n" if supervisor.saw_ctrl_c else b"signaled\n")
     return 128 - code if code < 0 else code
 
 
@@ -153,18 +161,22 @@ class Terminal:
             os.close(terminal)
 
 
-class _Witness:
+class Witness:
     """An idle process in a process group that records the signals sent to the group.
 
     Ctrl-C goes from the terminal directly to the group. If a script traps it and exits, nothing else tells the
     supervisor that the script was interrupted. The witness also stops with its group, which the supervisor can
     observe only in a child.
+
+    Attributes:
+        saw_ctrl_c: After ``finish``, whether the terminal sent SIGINT. Outside Linux, any SIGINT for the group counts.
     """
 
     def __init__(self, group: int) -> None:
         read_end, self._write_end = os.pipe()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         self.pid = 0
+        self.saw_ctrl_c = False
         with suppress(OSError):  # If no process can be created, the program still needs its supervisor.
             self.pid = os.fork()
             if not self.pid:
@@ -175,21 +187,36 @@ class _Witness:
                     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
                     os.read(read_end, 1)
                 finally:
-                    os._exit(next((each for each in heeded_interrupts() if each in signal.sigpending()), 0))
+                    os._exit(_pending_interrupt())
             os.setpgid(self.pid, group)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.close(read_end)
 
     def finish(self) -> set[int]:
         """End the process, and return the interrupting signal that it received, if any."""
+        with suppress(OSError):  # Closing is not enough if a later fork has inherited the pipe.
+            os.write(self._write_end, b"\n")
         os.close(self._write_end)
         if not self.pid:
             return set()
         while True:
             _kill(self.pid, signal.SIGCONT)
-            status = os.waitpid(self.pid, os.WUNTRACED)[1]
+            try:
+                status = os.waitpid(self.pid, os.WUNTRACED)[1]
+            except ChildProcessError:  # SIGCHLD is ignored, so the kernel has discarded the exit code.
+                return set()
             if not os.WIFSTOPPED(status):
-                return {os.WEXITSTATUS(status)} - {0}
+                self.saw_ctrl_c = bool(os.WEXITSTATUS(status) & _SAW_CTRL_C)
+                return {os.WEXITSTATUS(status) & ~_SAW_CTRL_C} - {0}
+
+
+def _pending_interrupt() -> int:
+    """Return the exit code of a witness, which has blocked the interrupting signals."""
+    pending = [number for number in heeded_interrupts() if number in signal.sigpending()]
+    is_typed = signal.SIGINT in pending
+    if sys.platform == "linux" and is_typed:
+        is_typed = signal.sigwaitinfo([signal.SIGINT]).si_code == _SI_KERNEL
+    return next(iter(pending), 0) | (_SAW_CTRL_C if is_typed else 0)
 
 
 class _Supervisor:
@@ -202,14 +229,20 @@ class _Supervisor:
         self._deadline = deadline
         self._is_connected = True
         self._signals: set[int] = set()  # The signals that have been sent to the process group.
+        self._has_forwarded_sigint = False  # Outside Linux, the witness takes that for Ctrl-C.
         self._code: int | None = None
-        self._witness = _Witness(pid)
+        self._witness = Witness(pid)
         self._terminal = Terminal(callers_group, pid)
         self._callers_group = callers_group
-        self._callers_witness = _Witness(callers_group) if self._terminal.foreground() else None
+        self._callers_witness = Witness(callers_group) if self._terminal.foreground() else None
         # Some programs show progress only in the foreground. In a pipeline, a pager may need the terminal instead.
         if os.isatty(0) and not _is_in_pipeline():
             self._terminal.request(pid)
+
+    @property
+    def saw_ctrl_c(self) -> bool:
+        """After ``run``, whether Ctrl-C reached the program's process group directly."""
+        return self._witness.saw_ctrl_c and not self._has_forwarded_sigint
 
     def run(self) -> int:
         """Wait until the lock may be released, and return the exit code, or -N if signal N ended the program."""
@@ -219,8 +252,9 @@ class _Supervisor:
             self._reap()
         if self._is_connected:  # If `pyraft lock` was killed, the shell may be taking the terminal right now.
             self._terminal.give_back()
-        if self._callers_witness:  # It must end first, because it inherited the other witness's pipe.
+        if self._callers_witness:
             self._callers_witness.finish()
+        self._has_forwarded_sigint = signal.SIGINT in self._signals
         self._signals |= self._witness.finish()
         # A program that finishes undisturbed may have started a daemon on purpose.
         if self._code < 0 or self._signals:

@@ -16,8 +16,9 @@ from .. import __version__
 from ..runtime.durations import EXAMPLES, parse_seconds
 from ..runtime.process import IS_UNIX
 from .cluster import DEFAULT_SERVERS, TLS_VARIABLES
-from .exit_codes import UNKNOWN, USAGE, ExitError
+from .exit_codes import INTERRUPTED, UNKNOWN, USAGE, ExitError
 from .output import discard_output, ensure_standard_streams, print_safely, printable
+from .process import CtrlC
 
 _DASHES_PLACEHOLDER = "\0--"
 """A placeholder for ``--``. It cannot collide with a real argument, which never contains a NUL."""
@@ -60,10 +61,16 @@ _STATUS_COLUMNS = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command, and return its exit code."""
+    """Run the command, and return its exit code. Without ``arguments``, Ctrl-C ends the process with SIGINT."""
     ensure_standard_streams()
     options = _parse(sys.argv[1:] if arguments is None else arguments)
     module, _, name = options.run.partition(":")
+    # Ctrl-C is the normal way to stop a server, which then exits with 0.
+    with CtrlC(is_enabled=arguments is None and module not in ("serve", "dev")) as ctrl_c:
+        return _run(module, name, options, ctrl_c)
+
+
+def _run(module: str, name: str, options: argparse.Namespace, ctrl_c: CtrlC) -> int:
     try:
         if module in _UNIX_MODULES and not IS_UNIX:
             raise ExitError(
@@ -76,9 +83,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ExitError as exit_error:
         if str(exit_error):  # The message may quote a server or the user, so escape it.
             print_safely("pyraft: " + "\n".join(map(printable, str(exit_error).split("\n"))), sys.stderr)
+        if exit_error.code == INTERRUPTED:
+            ctrl_c.interrupt = exit_error
         return exit_error.code
-    except KeyboardInterrupt:
-        return 130  # 128 + SIGINT, as in a shell.
+    except KeyboardInterrupt as interrupt:
+        ctrl_c.interrupt = interrupt
+        return INTERRUPTED
     except BrokenPipeError:  # The reader closed the pipe, as `head` does.
         discard_output(sys.stdout)
         return 0

@@ -1,18 +1,68 @@
-"""Process setup for long-running commands: SIGHUP handling and a usable temporary directory."""
+"""Process setup for commands: Ctrl-C, SIGHUP and a usable temporary directory."""
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
+from typing import TYPE_CHECKING
+
+from ..runtime.process import IS_UNIX
+
+if TYPE_CHECKING:
+    from .lock_exec import Witness
 
 STARTUP_LINE = "{id} serves clients at {clients}"
 """The start of the line that ``pyraft serve`` prints once it listens. ``pyraft dev`` and scripts wait for it."""
 
 _SHARED_MEMORY = "/dev/shm"  # noqa: S108  (tempfile chooses the file names)
+
+
+class ProgramInterrupt(KeyboardInterrupt):
+    """The program of ``pyraft lock`` died of a Ctrl-C that reached only its own process group."""
+
+
+class CtrlC:
+    """A context manager that ends the process with SIGINT if Ctrl-C has interrupted the block.
+
+    A shell stops its script only if it has received the SIGINT too, and the command dies of that signal.
+
+    Attributes:
+        interrupt: The exception that ended the command, which the block sets. Another process may have caused it.
+    """
+
+    def __init__(self, is_enabled: bool) -> None:
+        self.interrupt: BaseException | None = None
+        self._witness: Witness | None = None
+        if is_enabled and IS_UNIX and _has_terminal():
+            from . import lock_exec  # It needs Unix.
+
+            # A signal handler in Python cannot tell whether the terminal sent the signal.
+            self._witness = lock_exec.Witness(os.getpgrp())
+
+    def __enter__(self) -> CtrlC:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._witness is None:
+            return
+        self._witness.finish()
+        if self.interrupt is not None and self._witness.saw_ctrl_c:
+            _interrupt(os.getpid())
+        elif isinstance(self.interrupt, ProgramInterrupt):
+            _interrupt(0)  # The whole process group, which includes the calling script.
+
+
+def _interrupt(pid: int) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    for stream in sys.stdout, sys.stderr:
+        with suppress(OSError, ValueError):
+            stream.flush()
+    os.kill(pid, signal.SIGINT)
 
 
 def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:

@@ -36,7 +36,7 @@ from ...snapshots import backup_file
 from ...store import commands
 from ...store.formats.key_lines import parse_line
 from ...store.formats.session_snapshot import PrefixedReader
-from ..exit_codes import NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
+from ..exit_codes import INTERRUPTED, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
 from ..lock import open_client
 from ..output import ProgressLine, print_json, print_safely, printable
 from .export import count_keys
@@ -77,7 +77,7 @@ def import_keys(options: Namespace) -> int:
             finally:
                 client.leave(2.0)  # Without a quorum, ``close`` would wait for every pending write.
     except KeyboardInterrupt:
-        raise ExitError(130, f"interrupted. {importer.describe_stop()}") from None
+        raise ExitError(INTERRUPTED, f"interrupted. {importer.describe_stop()}") from None
     except sqlite3.Error as error:
         text = f"failed to stage the input in $TMPDIR: {error}. {importer.describe_stop()}"
         raise ExitError(NOT_APPLIED, text) from error

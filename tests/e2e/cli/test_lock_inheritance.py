@@ -7,6 +7,7 @@ import re
 import select
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 
@@ -24,6 +25,7 @@ beside_flock = pytest.mark.parametrize("environ", ["pyraft", "flock"], indirect=
 SCRIPTS = {
     "ask": "stty -echo </dev/tty; echo Password: >/dev/tty; read x </dev/tty; stty echo </dev/tty; echo got-$x",
     "page": "read line; stty echo </dev/tty; echo more-$line; read key </dev/tty; echo key-$key",
+    "nap": "[ -t 1 ] && stty echo; exec cat <(echo napping) <(exec sleep 100)",
 }
 
 
@@ -103,6 +105,45 @@ def test_program_can_prompt_and_the_calling_script_can_prompt_afterward(enter, l
 def test_ctrl_c_ends_a_prompt(enter):
     enter("locked ask </dev/null\n", "Password:")
     enter("\x03", "status-130>")
+
+
+@beside_flock
+@pytest.mark.parametrize("line", ["locked nap", "locked nap | cat"])
+def test_ctrl_c_stops_the_calling_script(enter, server, tmp_path, line):
+    enter(f"bash -c '{line}; true'\n", "napping")
+    assert enter("\x03", r"status-(\d+)>")[1] == "130"
+    assert not server.fsm.fsm.holders(str(tmp_path / "locked"))
+
+
+@pytest.mark.parametrize("program", ["exit 130", "kill -INT $$", "stty echo; kill -INT 0"])
+def test_status_130_without_ctrl_c_is_an_ordinary_exit(environ, tmp_path, program):
+    with in_terminal([str(tmp_path / "locked"), "sh", "-c", program], environ) as (process, _):
+        assert process.wait(WAIT_TIMEOUT) == 130
+
+
+def test_script_continues_if_the_program_handles_ctrl_c(enter):
+    enter("""bash -c 'locked sh -c "trap \\"exit 130\\" INT; nap"; echo next-$?'\n""", "napping")
+    enter("\x03", r"next-130\s+status-0>")
+
+
+@pytest.mark.parametrize("send", [None, os.kill, os.killpg], ids=["typed", "process", "group"])
+def test_other_command_dies_only_of_a_typed_sigint(send):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(WAIT_TIMEOUT)
+        environ = environment(PYRAFT_SERVERS=f"127.0.0.1:{silent.getsockname()[1]}")
+        command = [sys.executable, "-m", "pyraft", "get", "key", "--timeout", "60"]
+        with in_terminal(command, environ) as (process, terminal), silent.accept()[0]:
+            if send is None:
+                os.write(terminal, b"\x03")
+            else:
+                send(process.pid, signal.SIGINT)
+            assert process.wait(WAIT_TIMEOUT) == (130 if send else -signal.SIGINT)
+
+
+def test_import_reports_ctrl_c_and_stops_the_calling_script(enter, tmp_path):
+    os.mkfifo(keys := tmp_path / "keys")  # The writer starts only once the command has opened it.
+    enter(f"bash -c 'nap 3>{keys} >&2 | {sys.executable} -m pyraft import {keys}; true'\n", "napping")
+    assert enter("\x03", r"(?s)interrupted.*status-(\d+)>")[1] == "130"
 
 
 @beside_flock
