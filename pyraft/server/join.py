@@ -273,7 +273,8 @@ class JoinTargets:
 
         def keep_asking(address: str) -> None:
             while not all_answer(address):
-                if stopping.wait(_SEARCH_RETRY_SECONDS) or is_over():
+                self._runtime.signal().wait(_SEARCH_RETRY_SECONDS)  # ``stopping`` wakes only one waiter.
+                if is_over():
                     return
             empty.add(address)
 
