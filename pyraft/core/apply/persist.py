@@ -215,7 +215,11 @@ class _CountingSink(SnapshotSink):
         return size
 
     def flush(self) -> None:
-        self._sink.flush()
+        try:
+            self._sink.flush()
+        except Exception as error:  # After a failed sync, a second one may succeed without the data.
+            self.error = self.error or error
+            raise
 
     def close(self) -> None:
         self._closed = True

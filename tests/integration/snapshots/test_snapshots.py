@@ -202,7 +202,7 @@ def test_failed_fsm_snapshot_leaves_no_snapshot_and_server_continues(state, erro
 
 
 @pytest.mark.parametrize("error", [OSError, StorageError, RuntimeError])
-@pytest.mark.parametrize("lost", [b"middle", b"end"])
+@pytest.mark.parametrize("lost", [b"middle", b"end", b""], ids=["middle", "end", "flush"])
 def test_failed_write_to_a_custom_sink_fails_the_snapshot_although_persist_ignores_it(lost, error):
     class ForgetfulStore(InmemSnapshotStore):
         """A store whose sinks can still be written and closed after a failed write."""
@@ -216,7 +216,7 @@ def test_failed_write_to_a_custom_sink_fails_the_snapshot_although_persist_ignor
                     raise error("the upload failed")
                 return write(data)
 
-            sink.write = write_or_fail
+            sink.write, sink.flush = write_or_fail, lambda: write_or_fail(b"")
             return sink
 
     class Careless(FSMSnapshot):
@@ -224,6 +224,7 @@ def test_failed_write_to_a_custom_sink_fails_the_snapshot_although_persist_ignor
             for part in b"start", b"middle", b"end":
                 with suppress(error):
                     sink.write(part)
+                    sink.flush()
             sink.close()
 
     class CarelessFSM(Recorder):
