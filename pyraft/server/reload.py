@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ..errors import ConfigError
+from ..runtime import ThreadRuntime
+from ..status import RaftState
+from .gateway.gateway import Gateway, reloaders_of
 
 if TYPE_CHECKING:
     from ..runtime import Runtime, Signal, Task
@@ -21,9 +24,11 @@ _POLL_SECONDS = 1.0
 class CredentialReloader:
     """A thread that polls the token and certificate files once per second.
 
+    Several reloaders can share an access list, and only one of them sees the outcome of a reload. The list
+    therefore keeps its own error. The member transport reports certificate problems.
+
     Attributes:
-        problems: The reason why the latest token file was not loaded, if any. The member transport reports
-            certificate problems.
+        rights: The access list, if any.
     """
 
     def __init__(
@@ -36,27 +41,43 @@ class CredentialReloader:
         """Create the reloader. ``on_change`` is called after new tokens or certificates are loaded."""
         from ..transport.tls import Certificates
 
-        self.problems: Sequence[str] = ()
         self._runtime = runtime
-        self._rights = rights
+        self.rights = rights
+        self._version = 0 if rights is None else rights.version
         self._on_change = on_change
         self._certificates = None if tls is None else Certificates(runtime, tls)
         self._context = None if tls is None else self._new_context(tls)
         self._tls = tls
         self._stopping: Signal = runtime.signal()
         self._task: Task | None = None
+        self._has_exited = False
 
-    def start(self, name: str) -> None:
-        """Start the thread, unless there is no file to poll."""
-        has_tokens = self._rights is not None and self._rights.file is not None
+    def start(self, name: str, until: Callable[[], bool] = lambda: False) -> None:
+        """Start the thread, unless there is no file to poll. It runs until ``stop``, or until ``until()`` is true."""
+        has_tokens = self.rights is not None and self.rights.file is not None
         if has_tokens or (self._tls is not None and self._tls.files is not None):
-            self._task = self._runtime.spawn(name, self._run)
+            self._task = self._runtime.spawn(name, lambda: self._run(until))
 
     def stop(self) -> None:
         """Stop the thread. Calling this method again has no effect."""
         self._stopping.set()
         if self._task is not None:
             self._task.join(_POLL_SECONDS)
+
+    def mark(self) -> str:
+        """Return the fingerprint of the access list, or an empty string if there is no list."""
+        return "" if self.rights is None else self.rights.mark
+
+    def problem(self) -> str | None:
+        """Return the reason why the latest token file was not loaded, if any."""
+        rights = self.rights
+        return None if rights is None else rights._problem
+
+    def reload_if_stopped(self) -> None:
+        """Reload the tokens if the thread has exited, because a web server can outlive the member that it mounts."""
+        if self._has_exited and self.rights is not None:
+            for _ in range(2):  # The first call only notices a change.
+                _renew(self.rights)
 
     def context(self) -> ssl.SSLContext | None:
         """Return the client port's TLS context, which gives each new connection the current certificates."""
@@ -74,34 +95,53 @@ class CredentialReloader:
         from ..transport.tls import build_context
 
         context = build_context(tls, "client port")
-        if self._rights is not None:  # A client without a certificate authenticates with a token.
+        if self.rights is not None:  # A client without a certificate authenticates with a token.
             context.verify_mode = ssl.CERT_OPTIONAL
         return context
 
-    def _run(self) -> None:
-        while not self._stopping.wait(_POLL_SECONDS):
+    def _run(self, until: Callable[[], bool]) -> None:
+        while not self._stopping.wait(_POLL_SECONDS) and not until():
             try:
                 self._reload_tokens()
                 if self._certificates is not None:
                     self._reload_certificates(self._certificates.current())
             except Exception:  # Keep polling after any error, because the files may be fixed later.
                 _log.exception("failed to reload the tokens and certificates; keeping the current ones")
+        self._has_exited = True
 
     def _reload_tokens(self) -> None:
-        if self._rights is None:
+        rights, now = self.rights, self._runtime.now()
+        if rights is None:
             return
-        try:
-            if self._rights.renew():
-                self.problems = ()
-                self._on_change(self._tls)
-                _log.info("reloaded the token file file=%s", self._rights.file)
-        except ConfigError as error:  # Raised once per change of the file.
-            self.problems = (
-                f"failed to reload the token file, so the previous tokens remain in effect: {error}",
-            )
-            _log.warning("%s", self.problems[0])
+        # If two reloaders polled in quick succession, a partially written file would appear to be stable.
+        if now - rights._polled_at >= _POLL_SECONDS / 2:
+            rights._polled_at = now
+            _renew(rights)
+        if self._version != rights.version:
+            self._version = rights.version
+            self._on_change(self._tls)
 
     def _reload_certificates(self, current: Tls) -> None:
         if current is not self._tls:
             self._context, self._tls = self._new_context(current), current
             self._on_change(current)
+
+
+def reloader_for(gateway: Gateway, rights: AccessList) -> CredentialReloader:
+    """Return the gateway's reloader for an access list, and start one if there is none."""
+    raft, reloaders = gateway.raft, reloaders_of(gateway)
+    for existing in reloaders:
+        if isinstance(existing, CredentialReloader) and existing.rights is rights:
+            return existing
+    reloader = CredentialReloader(ThreadRuntime(), rights, None)
+    reloader.start(f"pyraft-{raft.config.local_id}-renewal", lambda: raft.state is RaftState.SHUTDOWN)
+    reloaders.append(reloader)
+    return reloader
+
+
+def _renew(rights: AccessList) -> None:
+    try:
+        if rights.renew():
+            _log.info("reloaded the token file file=%s", rights.file)
+    except ConfigError:  # Raised once per change of the file.
+        _log.warning("%s", rights._problem)

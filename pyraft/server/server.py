@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import platform
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -15,7 +14,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
-from .. import __version__
 from .._addresses import is_wildcard_host, split_address, unix_path
 from .._advice import SECOND_WORKER_HINT, TLS_WITH_TRANSPORT
 from .._open import open_components
@@ -37,7 +35,7 @@ from ..status import RaftState
 from ..store import Sessions, Store
 from ..store.dispatch import differences
 from ..transport.base import Transport
-from .gateway.gateway import Gateway
+from .gateway.gateway import Gateway, reloaders_of
 from .gateway.health import is_loopback
 from .http.app import App
 from .http.auth import AccessList, Authorizer, checked_hosts
@@ -47,13 +45,6 @@ from .reload import CredentialReloader
 from .state_kind import check_state_kind
 from .trust import MemberPortFilter, exposure, shares_ca
 from .verification import PeriodicVerification
-
-try:
-    import sqlite3
-
-    _SQLITE_VERSION: str | None = sqlite3.sqlite_version
-except ImportError:  # Python can be built without SQLite.
-    _SQLITE_VERSION = None
 
 if TYPE_CHECKING:
     import ssl
@@ -257,6 +248,7 @@ class Server:
             directory=self._directory,
             hold_migrations=self._holds_migrations,
         )
+        reloaders_of(gateway).append(self._reloader)  # The App then needs no second thread.
         self._app = App(self.raft, self.fsm, guard=self._guard, gateway=gateway)
         self._http = _http_server(self._app, None if self._socket_path else self._reloader.context())
         self._reloader.start(f"pyraft-{id}-renewal")
@@ -441,14 +433,10 @@ class Server:
         return {
             # On another machine, the path of a Unix socket would lead to another member or to none.
             "clients": None if self._socket_path else f"{self._advertised_host()}:{port}",
-            "version": __version__,
-            "python_version": platform.python_version(),
-            "sqlite_version": _SQLITE_VERSION,
-            "pid": os.getpid(),
             "run": self._run_id,
-            "tokens": "" if self._rights is None else self._rights.mark,
+            "tokens": self._reloader.mark(),
             "joins": self._join_problem is not None,
-            "problems": [*self._reloader.problems, *filter(None, [self._join_problem])],
+            "problems": [*filter(None, [self._join_problem])],
             # Listed as a warning, because a problem would mark a working cluster as degraded.
             **({"warnings": warnings} if warnings else {}),
         }

@@ -20,3 +20,10 @@ def reload_often(monkeypatch):
 
 def line(token, right="read"):
     return f"{token} {right} {hashlib.sha256(token.encode()).hexdigest()}\n"
+
+
+def replace_text(file, text):
+    """Replace the file in one step. The server would report a file that stays empty during a stall."""
+    draft = file.with_suffix(".new")
+    draft.write_text(text)
+    draft.replace(file)

@@ -7,11 +7,14 @@ The gateway takes requests and returns futures. It opens no sockets and gets its
 from __future__ import annotations
 
 import logging
+import os
+import platform
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
+from ... import __version__
 from ..._advice import to_cli_advice
 from ...client.tracing import find_tracer
 from ...configuration import MembershipStep
@@ -70,12 +73,43 @@ from .survey import Features, describe_features
 from .tracing import Tracing
 from .versions.requirements import version_too_low
 
+try:
+    import sqlite3
+
+    _SQLITE_VERSION: str | None = sqlite3.sqlite_version
+except ImportError:  # Python can be built without SQLite.
+    _SQLITE_VERSION = None
+
 _log = logging.getLogger(__name__)
 
 _SHARED_RPC_SECONDS = 0.1
 """Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
 CHANGES = ("add", "add-nonvoter", "join", "demote", "remove", "lead")
 """The verbs that ``Gateway.change`` accepts."""
+
+
+class Reloader(Protocol):
+    """The parts of ``CredentialReloader`` that the gateway uses."""
+
+    def mark(self) -> str: ...
+
+    def problem(self) -> str | None: ...
+
+    def stop(self) -> None: ...
+
+
+def reloaders_of(gateway: Gateway) -> list[Reloader]:
+    """Return the mutable list of the reloaders that ``gateway`` reports on, and stops when it is closed."""
+    return gateway._reloaders
+
+
+def _describe_process() -> dict[str, Any]:
+    return {
+        "version": __version__,
+        "python_version": platform.python_version(),
+        "sqlite_version": _SQLITE_VERSION,
+        "pid": os.getpid(),
+    }
 
 
 class Gateway:
@@ -134,6 +168,9 @@ class Gateway:
         self.upload_directory = directory
         self._about = about
         self._runtime = ThreadRuntime() if runtime is None else runtime
+        # A simulation must send the same bytes in every process.
+        self._process = _describe_process() if isinstance(self._runtime, ThreadRuntime) else {}
+        self._reloaders: list[Reloader] = []
         self.requests = RequestCounters(self._runtime.lock())
         self._id = raft.status().id
         tracer = find_tracer()
@@ -181,6 +218,20 @@ class Gateway:
             self.tracing.stop()
         if self._sessions is not None:
             self._sessions.stop()
+        for reloader in self._reloaders:
+            reloader.stop()
+
+    def _extra_fields(self) -> dict[str, Any]:
+        """Return the fields from ``about``, together with those of the process and the access lists."""
+        about = self._about()
+        problems = filter(None, (reloader.problem() for reloader in self._reloaders))
+        return {
+            **self._process,
+            # Without a list, the mounting application may check tokens, so there is nothing to compare.
+            "tokens": ",".join(sorted({reloader.mark() for reloader in self._reloaders})) or None,
+            **about,
+            "problems": [*problems, *about.get("problems", ())],
+        }
 
     # -- client requests -------------------------------------------------------------------------
 
@@ -506,7 +557,7 @@ class Gateway:
         member.pop("joins", None)
         if isinstance(clock, float):
             member["clock_ahead"] = round(clock - self._runtime.wall_time_ns() / 1e9, 1)
-        own_tokens = self._about().get("tokens")
+        own_tokens = self._extra_fields()["tokens"]
         if None not in (tokens, own_tokens):
             member["same_tokens"] = tokens == own_tokens
         return member
@@ -550,7 +601,7 @@ class Gateway:
         """
         status, metrics = self.raft.status(), self.raft.metrics()
         unreachable = RaftInternals(self.raft).unreachable()
-        about = self._about()
+        about = self._extra_fields()
         for name in ("tokens", "joins"):
             about.pop(name, None)
         return {
@@ -692,7 +743,7 @@ class Gateway:
                 return pack(self.versions.manifests.describe(version, terms))
             case [1, "who", *options]:
                 description = self.overview.describe() if options[:1] == ["closely"] else self.describe()
-                about = self._about()
+                about = self._extra_fields()
                 for_members = {
                     "clock": self._runtime.wall_time_ns() / 1e9,
                     "tokens": about.get("tokens"),

@@ -31,6 +31,7 @@ from ...store.codec import UnknownCommandError
 from ..gateway.gateway import Gateway
 from ..gateway.proposals import InvalidCommandError, NotFoundError
 from ..gateway.reads import NO_STORE
+from ..reload import reloader_for
 from .auth import READ, Authorizer
 from .backup import BackupStreams
 from .messages import (
@@ -61,7 +62,8 @@ class App:
     """An ASGI application that serves the HTTP API of a Raft server under ``/v1``.
 
     Without an ``Authorizer``, it checks neither the ``Host`` header nor tokens, so the application that
-    mounts it is responsible for access control.
+    mounts it is responsible for access control. If the access list of the ``Authorizer`` comes from
+    ``AccessList.load``, the application reloads the token file within seconds of a change.
 
     The application replaces a handler that was set with ``Raft.answer_with``, and logs a warning if it does.
     """
@@ -82,6 +84,8 @@ class App:
         if self.gateway.transfers is None:  # Applications that share a gateway also share the transfer limit.
             self.gateway.transfers = BackupStreams(self.gateway.upload_directory)
         self._guard = Authorizer() if guard is None else guard
+        rights = getattr(self._guard, "_rights", None)  # A subclass need not call Authorizer.__init__.
+        self._reloader = None if rights is None else reloader_for(self.gateway, rights)
         self._internals = RaftInternals(raft)
         self._allows_following = True
         self._budget = MemoryBudget()
@@ -123,6 +127,8 @@ class App:
                 self._check_cluster(cluster)
             route, name = find_route(request)
             if not route.is_probe:
+                if self._reloader is not None:
+                    self._reloader.reload_if_stopped()
                 self._guard.check(request, route.right)
             is_authorized = True
             if needs_checks(request, route.has_body):

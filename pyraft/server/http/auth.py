@@ -11,6 +11,7 @@ import hmac
 import os
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -228,8 +229,11 @@ class AccessList:
             )
         self.file: Path | None = None
         self.version = 0
+        self._directory = Path()  # The base of a relative file, because the program may change directory.
         self._stamp: Stamp = None
         self._seen: Stamp = None
+        self._problem: str | None = None  # Why the latest file was not loaded.
+        self._polled_at = -inf
         self._tokens = [_parse_entry(f"client {number}", *entry) for number, entry in enumerate(tokens, 1)]
 
     @classmethod
@@ -237,6 +241,7 @@ class AccessList:
         """Load an access list from a token file.
 
         Each line has the form ``name rights sha256`` or ``name rights certificate``. ``#`` starts a comment.
+        A ``Server`` or ``App`` that uses the list reloads the file within seconds of a change.
 
         Raises:
             ConfigError: If the file cannot be read, has an invalid line, or has no entries.
@@ -245,6 +250,8 @@ class AccessList:
         stamp = file_stamp(file)  # Take the stamp first, so that a change during the read triggers a reload.
         rights = cls(cls._read(file))
         rights.file, rights._stamp, rights._seen = file, stamp, stamp
+        if not file.is_absolute():
+            rights._directory = Path.cwd()
         return rights
 
     def renew(self) -> bool:
@@ -261,11 +268,23 @@ class AccessList:
         """
         if self.file is None:
             return False
-        seen, self._seen = self._seen, file_stamp(self.file)
-        if self._seen == self._stamp or self._seen != seen:
+        file = self._directory / self.file
+        seen, self._seen = self._seen, file_stamp(file)
+        is_new = self._seen != self._stamp
+        # Retry after an error, which may be transient, such as too many open files.
+        if self._seen != seen or not (is_new or self._problem):
             return False
         self._stamp = self._seen
-        tokens = AccessList(self._read(self.file))._tokens
+        try:
+            tokens = AccessList(self._read(file))._tokens
+        except ConfigError as error:
+            self._problem = (
+                f"failed to reload the token file, so the previous tokens remain in effect: {error}"
+            )
+            if is_new:
+                raise
+            return False
+        self._problem = None
         if tokens != self._tokens:
             self._tokens = tokens
             self.version += 1

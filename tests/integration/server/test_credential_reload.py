@@ -7,19 +7,24 @@ import http.client
 import logging
 import socket
 import ssl
+import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from pyraft.errors import ConfigError
-from pyraft.server import Rights, Server
+from pyraft.runtime import ThreadRuntime
+from pyraft.server import App, Authorizer, Gateway, Rights, Server, reload
 from pyraft.transport import Tls
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.mounted_apps import running_apps
 from tests.support.tokens import (
     line,
     reload_often,  # noqa: F401  (a fixture)
+    replace_text,
 )
 
 
@@ -27,17 +32,38 @@ def status(server, token):
     return send_http(server, "GET", "/v1/keys", Authorization=f"Bearer {token}").status
 
 
-def replace_text(file, text):
-    """Replace the file in one step. The server would report a file that stays empty during a stall."""
-    draft = file.with_suffix(".new")
-    draft.write_text(text)
-    draft.replace(file)
+def in_server(home, rights, size=1):
+    return running(home, size, rights=rights)
 
 
-def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, caplog):
-    file = tmp_path / "tokens"
-    file.write_text(line("ann") + line("bob"))
-    with running(tmp_path, 1, rights=Rights.load(file)) as (server,):
+def in_app(home, rights, size=1):
+    return running_apps(home, size, partial(App, guard=Authorizer(rights=rights)))
+
+
+def in_app_with_gateway(home, rights):
+    guard = Authorizer(rights=rights)
+    return running_apps(home, 1, lambda *parts: App(*parts, guard=guard, gateway=Gateway(*parts)))
+
+
+def token_problems(server):
+    problems = send_http(server, "GET", "/v1/status?alone", Authorization="Bearer ann").json["problems"]
+    return [text for text in problems if "token file" in text]
+
+
+def reload_threads():
+    return {thread for thread in threading.enumerate() if thread.name.endswith("-renewal")}
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "tokens").write_text(line("ann"))
+    return tmp_path / "tokens"
+
+
+@pytest.mark.parametrize("serving", [in_server, in_app, in_app_with_gateway])
+def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, file, caplog, serving):
+    file.write_text(line("ann", "admin") + line("bob"))
+    with serving(tmp_path, Rights.load(file)) as (server,):
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 200, 401]
         host, port = server.clients.rsplit(":", 1)
         with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as watch:
@@ -61,6 +87,70 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, ca
         assert message.levelno == logging.WARNING
         answer = send_http(server, "GET", "/v1/status", Authorization="Bearer ann").json
         assert "line 1: the second field (the rights) must be" in answer["wrong"][0]
+
+
+@pytest.mark.parametrize("serving", [in_server, in_app])
+def test_members_that_share_a_list_each_report_a_missing_file_until_it_returns(tmp_path, file, serving):
+    before = reload_threads()
+    with serving(tmp_path, Rights.load(file), 2) as servers:
+        assert len(reload_threads() - before) == 2
+        file.unlink()
+        eventually(lambda: [len(token_problems(server)) for server in servers] == [1, 1])
+        replace_text(file, line("ann"))
+        eventually(lambda: not any(map(token_problems, servers)))
+    eventually(lambda: reload_threads() <= before)
+
+
+def test_apps_on_one_gateway_have_one_thread_for_each_list_with_a_file(tmp_path, file):
+    before, rights = reload_threads(), Rights.load(file)
+    with in_app(tmp_path, Rights([line("ann").split()])) as (member,):
+        for each in (rights, rights, None):
+            App(member.raft, member.fsm, guard=Authorizer(rights=each), gateway=member.app.gateway)
+        assert len(reload_threads() - before) == 1
+        file.unlink()
+        assert len(eventually(lambda: token_problems(member))) == 1
+
+
+@pytest.mark.parametrize("ended", ["app", "gateway", "raft"])
+def test_the_thread_ends_with_the_member_but_tokens_can_still_be_revoked(tmp_path, file, ended):
+    before = reload_threads()
+    with in_app(tmp_path, Rights.load(file)) as (member,):
+        (thread,) = reload_threads() - before
+        {"app": member.app.close, "gateway": member.app.gateway.close, "raft": member.raft.shutdown}[ended]()
+        eventually(lambda: not thread.is_alive())
+        replace_text(file, line("bob"))
+        assert status(member, "ann") == 401
+
+
+def test_a_second_reloader_does_not_hasten_a_reload_but_learns_of_it(file, monkeypatch):
+    monkeypatch.setattr(reload, "_POLL_SECONDS", 3600)
+    rights, changes = Rights.load(file), []
+    reloaders = [reload.CredentialReloader(ThreadRuntime(), rights, None, changes.append) for _ in range(2)]
+    replace_text(file, line("bob"))
+    for expected in (0, 2, 2):
+        for reloader in reloaders:
+            reloader._reload_tokens()
+        assert len(changes) == expected
+        rights._polled_at -= 3600
+
+
+def test_a_relative_token_file_is_followed_after_a_change_of_directory(file, monkeypatch):
+    monkeypatch.chdir(file.parent)
+    rights = Rights.load(file.name)
+    monkeypatch.chdir("..")
+    replace_text(file, line("bob"))
+    assert [rights.renew(), rights.renew(), rights.level_of("bob")] == [False, True, 0]
+
+
+def test_a_failed_read_is_retried_although_the_file_is_unchanged(file, monkeypatch):
+    rights = Rights.load(file)
+    replace_text(file, line("bob"))
+    assert not rights.renew()
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", lambda path: path.joinpath("not ours").open())
+        with pytest.raises(ConfigError):
+            rights.renew()
+    assert [rights.renew(), rights.renew(), rights.level_of("ann")] == [True, False, None]
 
 
 def test_unreadable_token_file_is_reloaded_after_chmod(tmp_path, monkeypatch):

@@ -4,12 +4,9 @@ import hashlib
 import json
 import socket
 import sys
-import threading
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
-import uvicorn
-from fastapi import FastAPI
 
 from pyraft import FSM, Client, ConfigError, Raft, ReloadableConfig, Sessions, Store
 from pyraft.cli.main import main
@@ -18,6 +15,7 @@ from pyraft.runtime import ThreadRuntime
 from pyraft.server import AccessList, App, Authorizer
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.mounted_apps import mounted
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
 
@@ -40,26 +38,6 @@ class Total(FSM):
 
     def digest(self):
         return self.snapshot()
-
-
-@contextmanager
-def mounted(app, path, host="127.0.0.1", **options):
-    web = FastAPI()
-    web.mount(path, app)
-    server = uvicorn.Server(
-        uvicorn.Config(web, log_config=None, ws="none", timeout_graceful_shutdown=1, **options)
-    )
-    with socket.create_server(
-        (host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET
-    ) as listener:
-        thread = threading.Thread(target=server.run, args=([listener],))
-        thread.start()
-        try:
-            eventually(lambda: server.started)
-            yield listener.getsockname()[1]
-        finally:
-            server.should_exit = True
-            thread.join(WAIT_TIMEOUT)
 
 
 @contextmanager

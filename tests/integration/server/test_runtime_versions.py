@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from pyraft.cli import main
-from pyraft.server import Server
+from pyraft.server import Gateway
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
@@ -19,20 +19,20 @@ PYTHON, SQLITE = platform.python_version(), sqlite3.sqlite_version
 
 @pytest.mark.parametrize("other", [SQLITE, None, "3.8.0"])
 def test_different_sqlite_versions_are_only_a_warning(tmp_path, monkeypatch, capsys, other):
-    original = Server._about
+    original = Gateway._extra_fields
 
-    def about(server):
-        fields = original(server)
-        if server.raft.status().id == "n2":
+    def about(gateway):
+        fields = original(gateway)
+        if gateway.raft.status().id == "n2":
             fields["sqlite_version"] = other
-        if server.raft.status().id == "n3":  # An older release.
+        if gateway.raft.status().id == "n3":  # An older release.
             fields = {name: fields[name] for name in fields.keys() - {"python_version", "sqlite_version"}}
         return fields
 
     def status(*options):
         return main(["status", "--servers", servers[0].clients, *options]), *capsys.readouterr()
 
-    monkeypatch.setattr(Server, "_about", about)
+    monkeypatch.setattr(Gateway, "_extra_fields", about)
     with running(tmp_path) as servers:
         eventually(lambda: json.loads(status("--json")[1])["failure_tolerance"] == 1, "all members follow")
         code, table, errors = status()

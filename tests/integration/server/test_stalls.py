@@ -13,6 +13,7 @@ from pyraft.cli.main import main
 from pyraft.core.coordination import progress
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.mounted_apps import running_apps
 
 RELEASE = threading.Event()
 
@@ -79,6 +80,18 @@ def test_a_stuck_leader_is_replaced_and_stays_reported(tmp_path, capsys):
             finally:
                 RELEASE.set()
         eventually(lambda: main(["status", "--servers", leader.clients]) == 0, "the report ends")
+
+
+def test_a_mounted_app_reports_a_stall(tmp_path, capsys):
+    with (
+        running_apps(tmp_path, 1, new_fsm=Orders) as (member,),
+        Client(member.url, timeout=WAIT_TIMEOUT) as client,
+    ):
+        try:
+            client.call(Orders.place, "n1")
+            check_views(member, capsys, "down")
+        finally:
+            RELEASE.set()
 
 
 def test_a_stuck_migration_is_reported(tmp_path, capsys):

@@ -16,13 +16,17 @@ import pytest
 from pyraft.client.tracing import find_tracer
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.mounted_apps import running_apps
 from tests.support.project import PROJECT
 
+SCOPES = ("pyraft", "shop")
 
-def test_every_member_adds_spans_to_the_trace(tmp_path):
+
+@pytest.mark.parametrize("kind", ["Server", "App"])
+def test_every_member_adds_spans_to_the_trace(tmp_path, kind):
     pytest.importorskip("opentelemetry.sdk")
     done = subprocess.run(
-        [sys.executable, "-m", "tests.integration.server.test_tracing", str(tmp_path)],
+        [sys.executable, "-m", "tests.integration.server.test_tracing", str(tmp_path), kind],
         cwd=PROJECT,
         env={**os.environ, "PYTHONPATH": str(PROJECT)},
         capture_output=True,
@@ -73,7 +77,7 @@ def test_tracing_is_disabled_without_a_tracer_provider(tmp_path):
         assert server.raft._node.context.metrics.on_entries is None
 
 
-def main(folder: Path) -> None:
+def main(folder: Path, kind: str) -> None:
     """Print the spans of two traces with their parents, their trace states, and the spans of failed requests."""
     from opentelemetry import trace
     from opentelemetry.sdk.trace import TracerProvider
@@ -82,19 +86,30 @@ def main(folder: Path) -> None:
 
     from pyraft import Client
 
+    started = {}
+
+    class Recorder(SimpleSpanProcessor):
+        def on_start(self, span, parent_context=None):
+            started[span.context.span_id] = span
+
     exporter = InMemorySpanExporter()
     provider = TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    provider.add_span_processor(Recorder(exporter))
     trace.set_tracer_provider(provider)
 
     tracestate = "shop=7,a-b=c-d"
     states = set()
 
+    def finished():
+        """Return the finished spans, without those that the mounting web framework adds."""
+        spans = exporter.get_finished_spans()
+        return [span for span in spans if span.instrumentation_scope.name in SCOPES]
+
     def failed_request(server, method, path, **headers):
         """Send a request, and describe its span."""
         exporter.clear()
         send_http(server, method, path, **headers)
-        (span,) = (span for span in exporter.get_finished_spans() if span.kind is trace.SpanKind.SERVER)
+        (span,) = (span for span in finished() if span.kind is trace.SpanKind.SERVER)
         return {
             "status": span.attributes["http.response.status_code"],
             "is_error": not span.status.is_ok,
@@ -103,18 +118,24 @@ def main(folder: Path) -> None:
             "json": span.to_json(),
         }
 
+    def parent_name(span):
+        """Return the name of the nearest ancestor that is not a span of the web framework."""
+        parent = started.get(span.parent.span_id) if span.parent else None
+        if parent is None:
+            return None
+        return parent.name if parent.instrumentation_scope.name in SCOPES else parent_name(parent)
+
     def names(trace_id, count):
         """Wait until the trace has ``count`` spans, and return their names and their parents' names."""
 
         def found():
-            return [span for span in exporter.get_finished_spans() if span.context.trace_id == trace_id]
+            return [span for span in finished() if span.context.trace_id == trace_id]
 
         eventually(lambda: len(found()) >= count, f"there are {count}")
         states.update(span.context.trace_state.to_header() for span in found())
-        by_id = {span.context.span_id: span.name for span in found()}
-        return [[span.name, by_id.get(span.parent.span_id) if span.parent else None] for span in found()]
+        return [[span.name, parent_name(span)] for span in found()]
 
-    with running(folder) as servers:
+    with (running if kind == "Server" else running_apps)(folder) as servers:
         with Client([server.clients for server in servers]) as client:
             client.put("untraced", b"1").result()
             caller = trace.SpanContext(
@@ -146,4 +167,4 @@ def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2])
