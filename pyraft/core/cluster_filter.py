@@ -1,4 +1,6 @@
-"""The rejection of requests that name another cluster. Runs on transport threads, before any other handling.
+"""The rejection of requests that name another cluster, or that have returned to their sender.
+
+It runs on transport threads, before any other handling.
 
 The sending side is ``ask_peer`` in transport/base.py. A request that names no cluster, or a copy of this one,
 is left to ``ForeignLogFilter``.
@@ -11,6 +13,7 @@ from typing import Any
 from ..messages import (
     OTHER_CLUSTER,
     AnyRequest,
+    AnyResponse,
     AppendEntriesRequest,
     AppendEntriesResponse,
     AskRequest,
@@ -44,18 +47,29 @@ _REJECTIONS: dict[type, Response] = {
 
 
 class ClusterFilter:
-    """A filter that compares the cluster ID of each incoming request with the local one. Thread-safe."""
+    """A filter that compares the sender and cluster ID of each incoming request with the local ones. Thread-safe."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._lock = node.runtime.lock()
         self._reported: set[RpcHeader] = set()
+        # A peer's address may lead back to this server, which would take itself for a rival and give way. These
+        # responses grant nothing, and their header shows the sender whom it has reached. Other requests are
+        # harmless, and the duplicate ID check relies on receiving its own.
+        self._own_rejections: dict[type, AnyResponse] = {
+            AppendEntriesRequest: AppendEntriesResponse(node.header, 0),
+            InstallSnapshotRequest: InstallSnapshotResponse(node.header, 0),
+            RequestVoteRequest: RequestVoteResponse(node.header, 0),
+            RequestPreVoteRequest: RequestPreVoteResponse(node.header, 0),
+        }
 
     def rejection(self, request: AnyRequest) -> Any:
-        """Return the response to ``request`` if it comes from another cluster, or None if it may be handled."""
+        """Return the response to ``request`` if it has reached the wrong server, or None if it may be handled."""
         named, state = request.cluster_id, self._node.state
         if not named or state.cluster_id in (b"", named):
-            return None
+            # With this server's ID but another address, the sender is a different server.
+            is_own = request.header.id == state.server_id and request.header.addr == self._node.header.addr
+            return self._own_rejections.get(type(request)) if is_own else None
         # A server that works with other members has the right directory, so the sender has the wrong address.
         has_company = state.leader is not None and len(state.configuration.servers) > 1
         self._report(request.header, has_company)

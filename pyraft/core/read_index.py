@@ -18,6 +18,7 @@ Source: dissertation §6.4.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
@@ -35,6 +36,7 @@ from ..transport.base import IncomingRpc, OtherClusterError
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
+from .rpc_handlers import UNEXPECTED_TEXT
 from .rules.timing import adaptive_timeout
 from .state.deadlines import Deadline, Deadlines
 from .state.events import CommitLearned, ReadIndexRequested
@@ -107,6 +109,7 @@ class ReadIndexThread:
         self._has_failed = False  # Whether the last round failed.
         self._unconfirmed_reason = _UNCONFIRMED
         self._round_s = 0.0  # For how much of the last round the leader was known to be alive.
+        self._rejected = 0, inf  # The term and time at which a non-leader last rejected a request.
         self._stopping = False
 
     # -- Any thread --
@@ -205,6 +208,20 @@ class ReadIndexThread:
                 for read in call.reads:  # Skip the handoffs to the read and FSM threads, if possible.
                     self._try_complete(read.future, index)
             self._inbox.put(_RoundResult(call.round, result))
+            if isinstance(result, TransportError) and UNEXPECTED_TEXT in str(result):
+                self._check_address(call.leader, request.term)
+
+    def _check_address(self, leader: Server, term: int) -> None:
+        """Find out who rejects the requests for ``leader``, if that server evidently still leads.
+
+        An error does not name its sender, so a connection to the wrong member would be kept forever. The response
+        to this probe does, which closes such a connection and records the problem.
+        """
+        node, (rejected_in, rejected_at) = self._node, self._rejected
+        self._rejected = term, node.runtime.now()
+        if term == rejected_in == node.state.hard_state.term and (node.state.last_contact or 0) > rejected_at:
+            with suppress(RaftError):
+                node.ask_standing(leader, node.config.heartbeat_timeout)
 
     # -- Read thread --
 

@@ -17,7 +17,7 @@ from ..errors import NodeFailedError, RaftShutdownError
 from ..messages import Request, Response, RpcHeader, StandingRequest
 from ..runtime.threads import Inbox, Runtime
 from ..status import Divergence
-from ..transport.base import OtherClusterError, Transport, ask_peer
+from ..transport.base import Transport, WrongServerError, ask_peer
 from .apply.fsm_runner import FsmRunner
 from .notifier import Notifier
 from .state.divergences import Divergences
@@ -96,9 +96,10 @@ class NodeServices:
         """
         try:
             return ask_peer(self.transport, peer, request, timeout, self.state.cluster_id)
-        except OtherClusterError as error:
+        except WrongServerError as error:
             leader = self.state.leader
-            if leader is not None and leader[0] == peer.id:  # Nothing else monitors the path to the leader.
+            # Nothing else monitors a follower's path to the leader.
+            if leader is not None and leader[0] == peer.id != self.id:
                 self.problems.record_other_cluster(str(error))
             raise
 

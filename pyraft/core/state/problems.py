@@ -171,7 +171,7 @@ class Problems:
             self._foreign_logs.pop(peer_id, None)
 
     def record_other_cluster(self, text: str) -> None:
-        """Record the message about a contact with another cluster. It expires unless it is recorded again."""
+        """Record the message about a contact with another cluster or the wrong member. It expires unless repeated."""
         self._other_cluster = text, self._now()
 
     def set_problem(self, topic: str, text: str | None) -> None:

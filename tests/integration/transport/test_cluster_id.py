@@ -1,4 +1,4 @@
-"""Tests that a server handles no request from another cluster, even one whose members have the same IDs."""
+"""Tests that a server handles no request from itself or from another cluster, even one with the same member IDs."""
 
 import io
 import pickle
@@ -11,11 +11,18 @@ import pytest
 from pyraft import Raft
 from pyraft.configuration import Server
 from pyraft.errors import ConfigError, ForeignLogError, NotDeliveredError
-from pyraft.messages import AnyRequest, InstallSnapshotRequest, RpcHeader
+from pyraft.messages import (
+    AnyRequest,
+    AppendEntriesRequest,
+    InstallSnapshotRequest,
+    RequestPreVoteRequest,
+    RequestVoteRequest,
+    RpcHeader,
+)
 from pyraft.raft import RaftInternals
 from pyraft.testing.conformance.fields import samples
 from pyraft.transport import BytesTransport, GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
-from pyraft.transport.base import OtherClusterError
+from pyraft.transport.base import OtherClusterError, WrongServerError, check_sender
 from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Recorder, config, eventually, settle
 
 
@@ -104,6 +111,48 @@ def test_every_kind_of_request_is_rejected(start, transport):
     theirs.answer_with(bytes.upper)
     assert isinstance(ours.ask("n1", b"a", address=peer.address).exception(), NotDeliveredError)
     assert ours.ask("", b"a", address=peer.address).result() == b"A"
+
+
+@pytest.mark.parametrize("transport", ["bytes", "inmem", "tcp", "grpc"])
+def test_server_grants_nothing_to_itself(start, transport):
+    raft = start("ours.n1", transport)
+    node, term, last = raft._node.context, raft.term, raft.last_index
+    header, peer = node.header, Server("n2", node.header.addr)
+    snapshot = InstallSnapshotRequest(header, term, last, term, node.state.configuration, 1, 1)
+
+    responses = [node.transport.install_snapshot(peer, snapshot, io.BytesIO(b"x"), WAIT_TIMEOUT, bool)]
+    for request in (
+        AppendEntriesRequest(header, term),
+        AppendEntriesRequest(header, term, last, term),
+        RequestPreVoteRequest(header, term + 1, last, term),
+        RequestVoteRequest(header, term, last, term),
+    ):
+        responses.append(node.transport.call(peer, request, WAIT_TIMEOUT))
+
+    for response in responses:
+        assert response == type(response)(header, 0)
+        with pytest.raises(WrongServerError, match="but n1 responded"):
+            check_sender(peer, response)
+    raft.barrier().result(WAIT_TIMEOUT)
+    assert raft.term == term
+
+
+def test_leader_with_the_same_id_at_another_address_is_reported(start, caplog):
+    raft = start("ours.n1")
+    heartbeat = AppendEntriesRequest(RpcHeader("n1", "copy.n1"), raft.term)
+
+    raft._transport.call(Server("n2", "ours.n1"), heartbeat, WAIT_TIMEOUT)
+
+    assert "found another leader in the same term: id=n1" in caplog.text
+
+
+def test_reading_follower_drops_a_connection_to_the_wrong_member(start):
+    follower = add_follower(start, start("ours.n1"), "ours.n2")
+    follower._transport.connections["ours.n1"] = "ours.n2"
+
+    follower.read_index(timeout=WAIT_TIMEOUT).result()
+
+    assert "expected n1 at ours.n1, but n2 responded" in " ".join(follower.status().problems)
 
 
 def test_rejected_command_is_forwarded_again_to_the_right_cluster(start):
