@@ -37,6 +37,7 @@ from .faults.aimed.errands import Errands
 from .faults.aimed.lasting import Lasting
 from .faults.aimed.overload import Overload
 from .faults.aimed.priorities import Priorities
+from .faults.aimed.wrong_address import WrongAddress
 from .faults.base import Fault
 from .faults.corner_cases import CrashAtPoint
 from .faults.episodes import Episodes, OneEpisode
@@ -77,6 +78,7 @@ _EXCERPT_PROBABILITY = 0.04  # that a short seed is the beginning of a long one
 _EXCERPT_SECONDS = 2.0
 _EPISODE_SECONDS = 0.8  # in which a short seed starts episodes
 _EPISODE_PROBABILITY = 0.25  # the probability that a long seed runs episodes instead of other faults
+_WRONG_ADDRESS_PROBABILITY = 0.05  # that this fault takes the turn of an ambush
 _FORWARD_PROBABILITY = 0.3  # of the seeds of the other workloads than the service
 _JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
 _BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
@@ -87,8 +89,9 @@ WORKLOADS = ("core", "service", "on-disk", "releases")
 """The workloads: commands submitted directly to ``Raft``, real clients that use the key-value service, direct
 commands to a state machine on disk, and real clients of an application whose releases are being deployed."""
 
-_SCRIPTS = (Priorities.name, Overload.name, Errands.name)
-_TURNS = (*(Ambush.name, Lasting.name, Ambush.name, OneEpisode.name, Ambush.name) * 4, *_SCRIPTS)
+_SCRIPTS_IN_TURN = (Priorities.name, Overload.name, Errands.name)
+_SCRIPTS = (*_SCRIPTS_IN_TURN, WrongAddress.name)
+_TURNS = (*(Ambush.name, Lasting.name, Ambush.name, OneEpisode.name, Ambush.name) * 4, *_SCRIPTS_IN_TURN)
 """The faults of consecutive short seeds. Their number is prime, so each meets every workload and episode."""
 _OWN_FSM = {"service": "Sessions(Store())", "releases": "its own application"}
 
@@ -449,6 +452,8 @@ def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> S
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
     kind = Ambush.name if is_service else _TURNS[scenario.seed % len(_TURNS)]
+    if kind == Ambush.name and not is_service and roll > 1 - _WRONG_ADDRESS_PROBABILITY:
+        kind = WrongAddress.name
     if kind == OneEpisode.name and has_episodes:
         seconds = min(scenario.seconds, _EPISODE_SECONDS)
         return replace(_with_episodes(scenario, 1.0, kind), seconds=seconds)

@@ -17,6 +17,7 @@ from .aimed.errands import Errands
 from .aimed.lasting import Lasting
 from .aimed.overload import Overload
 from .aimed.priorities import Priorities
+from .aimed.wrong_address import WrongAddress
 from .base import Fault
 from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders, MinimalStore
 from .episodes import Episodes, OneEpisode
@@ -86,6 +87,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     Errands,
     Overload,
     Priorities,
+    WrongAddress,
     CrashAtPoint,
     MinimalStore,
 )

@@ -14,7 +14,7 @@ import random
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from typing import Any, BinaryIO, Protocol, TypeVar
@@ -115,6 +115,8 @@ class SimNetwork:
         self.on_receive: Callable[[str, str, AnyRequest], object] | None = None
         self.on_withheld: Callable[[str, str, Callable[[], None]], None] | None = None
         self.is_tampered_with = False
+        # Given the sender, an address and the request (None for a pipeline), returns where the address leads.
+        self._resolve: Callable[[str, str, AnyRequest | None], str] | None = None
         self._held: dict[tuple[str, str], list[Callable[[], None]]] = {}
         self._next_delay: dict[tuple[str, str], float] = {}
         self._random: random.Random = scheduler.random("network")
@@ -394,7 +396,7 @@ class SimTransport(Transport):
         self._address = address
         self._handler: RpcHandler | None = None
         self._closed = False
-        self._calls: dict[SimCall, None] = {}
+        self._calls: dict[SimCall, str] = {}  # The address that each call was meant for.
         self._streams: dict[SimPipeline, None] = {}
         self._snapshots_out: dict[SimSnapshotStream, None] = {}
         self._snapshots_in: dict[SimSnapshotStream, None] = {}
@@ -428,8 +430,8 @@ class SimTransport(Transport):
         self.runtime.enter()
         if self._closed:
             raise TransportError(f"the transport at {self._address} is closed")
-        call = SimCall(self, peer.address, METHODS[type(request)])
-        self._calls[call] = None
+        call = SimCall(self, self._resolved(peer, request).address, METHODS[type(request)])
+        self._calls[call] = peer.address
         try:
             if self._has_live_connection(call):
                 call.send(request)
@@ -447,6 +449,13 @@ class SimTransport(Transport):
                 f"{type(request).__name__} to {peer.id} at {peer.address}: no response within {timeout:g} s"
             )
         return call.outcome
+
+    def _resolved(self, peer: Server, request: AnyRequest | None) -> Server:
+        """Return ``peer`` with the address of the server that a connection reaches, which checkers then credit."""
+        resolve = self.network._resolve
+        if resolve is None:
+            return peer
+        return replace(peer, address=resolve(self._address, peer.address, request))
 
     def _has_live_connection(self, call: SimCall) -> bool:
         """Replace a dead connection at the cost that real transports pay: a probe if it is idle, or else the call."""
@@ -476,7 +485,7 @@ class SimTransport(Transport):
         self.runtime.enter()
         if self._closed:
             raise TransportError(f"the transport at {self._address} is closed")
-        stream = SimPipeline(self, peer, on_reply, on_error)
+        stream = SimPipeline(self, self._resolved(peer, None), on_reply, on_error)
         self._streams[stream] = None
         self.network.streams_opened[self._address] += 1
         return stream
@@ -504,7 +513,7 @@ class SimTransport(Transport):
         sender = SnapshotSender(
             self.runtime, description, request, source, timeout, is_over_or_dead, chunk_bytes
         )
-        stream = SimSnapshotStream(self, peer, request, sender)
+        stream = SimSnapshotStream(self, self._resolved(peer, request), request, sender)
         self._snapshots_out[stream] = None
         try:
             return stream.run()
@@ -513,8 +522,8 @@ class SimTransport(Transport):
 
     def forget(self, peer: Server) -> None:
         self._died_at.pop(peer.address, None)
-        for call in list(self._calls):
-            if call.dst == peer.address:
+        for call, address in list(self._calls.items()):
+            if address == peer.address:
                 call.finish(TransportError("the connections to the peer were closed"))
 
     def close(self) -> None:

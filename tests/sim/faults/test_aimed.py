@@ -6,10 +6,12 @@ import sys
 from dataclasses import replace
 from itertools import count, islice
 from math import inf
+from random import Random
 
 import pytest
 
 from pyraft import ConfigError
+from pyraft.core.cluster_filter import ClusterFilter
 from pyraft.core.coordination.priority import LeaderPriority
 from pyraft.core.direct_reads import DirectReads
 from pyraft.core.forwarding.admission import Admission
@@ -17,14 +19,17 @@ from pyraft.core.leader.forwarded import ForwardedCommands
 from pyraft.core.leader.give_way import GiveWay
 from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
+from pyraft.core.read_index import ReadIndexThread
 from pyraft.core.roles.follower import Follower
 from pyraft.core.state.events import CommandsForwarded
 from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
+from pyraft.testing.faults.aimed import wrong_address
 from pyraft.testing.faults.aimed.triggers import Rule, Triggers
 from pyraft.testing.faults.episodes.scripts import SCRIPTS
 from pyraft.testing.harness.thresholds import LOW_THRESHOLDS, lowered
 from pyraft.testing.runner.options import ScenarioOptions
+from pyraft.transport import base
 
 
 def drawn(fault, number, **options):
@@ -51,6 +56,7 @@ def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
         ("errands", "core"),
         ("priorities", "core"),
         ("overload", "on-disk"),
+        ("wrong address", "core"),
     ],
 )
 def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workload):
@@ -67,7 +73,7 @@ def test_ambush_works_with_any_number_of_servers(servers):
         assert run_scenario(scenario).failure is None
 
 
-@pytest.mark.parametrize("fault", ["errands", "priorities", "overload"])
+@pytest.mark.parametrize("fault", ["errands", "priorities", "overload", "wrong address"])
 def test_fault_with_tight_bounds_gets_its_settings_when_it_is_selected(fault):
     result = run_scenario(ScenarioOptions(servers=3, faults=(fault,)).scenario(1))
 
@@ -77,6 +83,18 @@ def test_fault_with_tight_bounds_gets_its_settings_when_it_is_selected(fault):
 @pytest.mark.slow
 def test_forwarded_command_may_time_out_on_a_member_whose_address_changed_after_the_faults():
     assert run_scenario(draw_scenario(30140)).failure is None
+
+
+@pytest.mark.parametrize("onset", wrong_address._ONSETS)
+def test_address_goes_wrong_at_every_kind_of_request(monkeypatch, onset):
+    monkeypatch.setattr(wrong_address, "_ONSETS", [onset])
+    fault, rng = wrong_address.WrongAddress(), Random(onset)
+    with SimCluster(3, 1) as cluster:
+        fault.begin(cluster, rng)
+        fault.strike(cluster, rng)
+        cluster.run(0.1)
+
+        assert fault._route is not None
 
 
 def test_rule_lets_heartbeats_pass_while_entries_are_lost():
@@ -163,6 +181,9 @@ def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
         (Admission, "room", lambda *_: 100, "overload", "latency"),
         (LeaderPriority, "_is_held", lambda _: False, "priorities", "office"),
         (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency"),
+        (ClusterFilter, "rejection", lambda *_: None, "wrong address", "log"),
+        (ReadIndexThread, "_check_address", lambda *_: None, "wrong address", "health"),
+        (base, "check_sender", lambda *_: None, "wrong address", "lease"),
     ],
 )
 def test_short_seeds_find_the_bug(monkeypatch, owner, name, bug, fault, invariant):
