@@ -109,7 +109,7 @@ class ReadIndexThread:
         self._has_failed = False  # Whether the last round failed.
         self._unconfirmed_reason = _UNCONFIRMED
         self._round_s = 0.0  # For how much of the last round the leader was known to be alive.
-        self._rejected = 0, inf  # The term and time at which a non-leader last rejected a request.
+        self._rejected = 0, inf  # The term and the leader's last contact, as of the latest rejected request.
         self._stopping = False
 
     # -- Any thread --
@@ -217,9 +217,10 @@ class ReadIndexThread:
         An error does not name its sender, so a connection to the wrong member would be kept forever. The response
         to this probe does, which closes such a connection and records the problem.
         """
-        node, (rejected_in, rejected_at) = self._node, self._rejected
-        self._rejected = term, node.runtime.now()
-        if term == rejected_in == node.state.hard_state.term and (node.state.last_contact or 0) > rejected_at:
+        node, (earlier_term, earlier_contact) = self._node, self._rejected
+        contact = node.state.last_contact or 0.0
+        self._rejected = term, contact
+        if term == earlier_term == node.state.hard_state.term and contact > earlier_contact:
             with suppress(RaftError):
                 node.ask_standing(leader, node.config.heartbeat_timeout)
 
