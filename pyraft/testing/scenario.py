@@ -452,7 +452,7 @@ def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> S
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
     kind = Ambush.name if is_service else _TURNS[scenario.seed % len(_TURNS)]
-    if kind == Ambush.name and not is_service and roll > 1 - _WRONG_ADDRESS_PROBABILITY:
+    if kind == Ambush.name and not is_service and roll < _EXCERPT_PROBABILITY + _WRONG_ADDRESS_PROBABILITY:
         kind = WrongAddress.name
     if kind == OneEpisode.name and has_episodes:
         seconds = min(scenario.seconds, _EPISODE_SECONDS)
