@@ -152,3 +152,19 @@ def test_read_index_does_not_commit_an_entry_that_may_differ(
     pair.node.inbox.put(CommitLearned(pair.term + response_term, index))
     pair.cluster.run(PROMPT)
     assert pair.follower.raft.commit_index < index
+
+
+def test_follower_probes_neither_a_working_leader_nor_one_that_has_restarted():
+    with SimCluster(3, 1) as cluster:
+        leader, sent = cluster.leader(), []
+        follower = next(server for server in cluster.servers.values() if server is not leader)
+        cluster.network.on_receive = lambda src, dst, request: sent.append(type(request).__name__)
+        for _ in range(3):
+            follower.raft.read_index().result(1.0)
+            cluster.run(0.3)
+        cluster.crash(leader, power_loss=True)
+        cluster.restart(leader)
+        follower.raft.read_index()
+        cluster.run(0.5)
+
+        assert sent.count("ReadIndexRequest") > 5 and "StandingRequest" not in sent
