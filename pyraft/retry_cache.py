@@ -1,0 +1,286 @@
+"""A bounded table of results that lets a state machine recognize retried requests.
+
+Everything here is replicated state, and therefore permanent: the format, the limits, the accepted values, the
+texts of the errors and the point at which a key is forgotten. See docs/design/state-machines.md#the-retry-cache.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from hashlib import sha256
+from io import BytesIO
+from typing import Any, BinaryIO, final
+
+import msgpack
+
+_MAGIC = b"retry-cache-1\n"
+_HEADER = struct.Struct(">QQ")  # the size limit, the size of all records
+_HASH_BYTES = 15  # With one more, each key in the index would take 16 more bytes of memory.
+_RECORD = struct.Struct(">15s15sI")  # the key's hash, the request's hash, the size of the result that follows
+_EMPTY_BYTES = len(_MAGIC) + _HEADER.size
+_FAILED = b""  # stands for the result; no value has an empty encoding
+
+_MIB = 1024 * 1024
+_DEFAULT_BYTES = 32 * _MIB
+_MAX_RESULT_BYTES = _MIB
+_MAX_REQUEST_BYTES = 16 * _MIB
+_MAX_DEPTH = 64  # A RecursionError would depend on the interpreter.
+
+_NAN = bytes.fromhex("cb7ff8000000000000")  # The sign of a computed NaN depends on the processor.
+_LARGE_INT = 0  # a MessagePack extension type
+_SCALARS = (str, bytes, int, float, type(None))
+
+
+class KeyReusedError(ValueError):
+    """A key of a ``RetryCache`` was already used for a different request, so the new request did not run."""
+
+
+@final
+class RetryCache:
+    """The results of recent requests by key, with which an ``FSM`` runs a retried request only once.
+
+    The cache is part of the state machine's state. Create it in ``__init__``, call ``once`` from ``apply``, and
+    include it in ``snapshot`` and ``restore``. It is not thread-safe. ``len()`` is the number of remembered
+    keys, and pickling or copying the cache uses the bytes of ``snapshot``.
+
+    The cache reads no clock. It forgets the oldest keys when its snapshot would exceed 32 MiB, and a retry of a
+    forgotten key runs again. A key takes 34 bytes plus its result in MessagePack, so about 450,000 keys fit if
+    each result takes 40 bytes. Such a cache uses up to 150 MiB of memory. With the smallest results, it uses up
+    to eight times its size limit. Allow for twice as much, which ``restore`` needs briefly.
+    """
+
+    def __init__(self) -> None:
+        """Create an empty cache. It takes no size, because a replay with another size would diverge."""
+        self._max_bytes = _DEFAULT_BYTES
+        # One buffer makes a snapshot a single copy, and gives the garbage collector nothing to visit.
+        self._records = bytearray()  # oldest first
+        self._forgotten_bytes = 0
+        self._offsets: dict[bytes, int] = {}  # by the key's hash; they include the forgotten bytes
+        self._is_running = False
+
+    def __len__(self) -> int:
+        return len(self._offsets)
+
+    def once(self, key: str, request: object, run: Callable[[], object]) -> Any:
+        """Call ``run`` unless ``key`` is remembered, and return a copy of the result of the first call.
+
+        Requests and results are plain values: None, bool, int, float, str, bytes, and lists, tuples and dicts of
+        plain values, nested at most 64 deep. A dict's key cannot be a tuple or NaN. Tuples become lists, and an
+        instance of a subclass becomes one of its base type, also in the result of the first call.
+
+        If ``run`` raises or its result cannot be stored, that error propagates, and the cache remembers only
+        that the attempt failed. Return a refusal instead of raising it, so that a retry receives it too.
+
+        Args:
+            key: A nonempty string that identifies the request among those of all callers. Prefix it with the
+                authenticated caller, or one caller could receive the result of another.
+            request: What a retry must repeat, such as the command's name and arguments. The order of a dict's
+                keys is ignored, but 1, 1.0 and True differ. It may take 16 MiB, and only its hash is kept.
+            run: Carries out the request, and returns a result that takes at most 1 MiB in MessagePack.
+
+        Raises:
+            KeyReusedError: If ``key`` is remembered for a different request.
+            RuntimeError: If the first attempt with ``key`` failed, or ``once`` is called from within ``run``.
+            TypeError: If an argument or the result has an unsupported type. Arguments are checked before ``run``.
+            ValueError: If ``key`` is empty, or the request or the result is too large or too deeply nested.
+        """
+        self._check_not_running("once")
+        if not isinstance(key, str):
+            raise TypeError(f"key must be a str, got {type(key).__name__}")
+        if not key:
+            raise ValueError("key must not be empty. Give each request a unique key, such as a UUID")
+        if not callable(run):
+            raise TypeError(f"run must be a function without arguments, got {type(run).__name__}")
+        key_hash = sha256(key.encode("utf-8", "surrogatepass")).digest()[:_HASH_BYTES]
+        encoded = _Encoder("request", _MAX_REQUEST_BYTES, sorts_keys=True).encode(request)
+        request_hash = sha256(encoded).digest()[:_HASH_BYTES]
+        if key_hash in self._offsets:
+            return self._recall(key_hash, request_hash)
+        stored = _FAILED
+        self._is_running = True
+        try:
+            encoded = _Encoder("result", _MAX_RESULT_BYTES, sorts_keys=False).encode(run())
+            result = _decode(encoded)  # First, so that only a result that a retry can read is stored.
+            stored = encoded
+        finally:
+            self._is_running = False
+            self._remember(key_hash, request_hash, stored)
+        return result
+
+    def resize(self, max_bytes: int) -> None:
+        """Change the limit on the size of ``snapshot``, and forget the oldest keys that no longer fit.
+
+        Call this method from a command, never from ``__init__``, so that every member and every replay changes
+        the limit at the same entry. The newest key is kept whatever its size.
+
+        Raises:
+            TypeError: If ``max_bytes`` is not an int.
+            ValueError: If ``max_bytes`` is not positive, or does not fit in 64 bits.
+        """
+        if not isinstance(max_bytes, int) or isinstance(max_bytes, bool):
+            raise TypeError(f"max_bytes must be an int, got {type(max_bytes).__name__}")
+        if not 0 < max_bytes < 2**64:
+            raise ValueError("max_bytes must be positive and less than 2**64")
+        self._max_bytes = max_bytes
+        self._forget_oldest()
+
+    def snapshot(self) -> bytes:
+        """Return the cache and its size limit as bytes, which are equal on all members with the same history."""
+        return b"".join([_MAGIC, _HEADER.pack(self._max_bytes, len(self._records)), self._records])
+
+    def restore(self, source: BinaryIO) -> None:
+        """Replace the cache with the snapshot at the current position of ``source``, and read nothing beyond it.
+
+        Raises:
+            ValueError: If the snapshot is truncated or is not that of a ``RetryCache``. The cache is unchanged.
+        """
+        self._check_not_running("restore")
+        if (magic := bytes(_read(source, len(_MAGIC)))) != _MAGIC:
+            raise ValueError(
+                f"expected the snapshot of a RetryCache, which starts with {_MAGIC!r}, but found {magic!r}. Check "
+                "that this release wrote it, and that restore() reads the parts in the order of snapshot()"
+            )
+        max_bytes, size = _HEADER.unpack(_read(source, _HEADER.size))
+        if not max_bytes or size > max(max_bytes - _EMPTY_BYTES, _RECORD.size + _MAX_RESULT_BYTES):
+            raise _damaged("larger than its limit")
+        records = _read(source, size)
+        self._offsets = _index(records)
+        self._records, self._forgotten_bytes, self._max_bytes = records, 0, max_bytes
+
+    def __reduce__(self) -> tuple[type[RetryCache], tuple[()], bytes]:
+        return type(self), (), self.snapshot()
+
+    def __setstate__(self, state: bytes) -> None:
+        self.restore(BytesIO(state))
+
+    def _check_not_running(self, method: str) -> None:
+        if self._is_running:
+            raise RuntimeError(f"cannot call {method}() from the function that was passed to once()")
+
+    def _recall(self, key_hash: bytes, request_hash: bytes) -> Any:
+        offset = self._offsets[key_hash] - self._forgotten_bytes
+        _, first_request_hash, size = _RECORD.unpack_from(self._records, offset)
+        if request_hash != first_request_hash:
+            raise KeyReusedError("this key was already used for a different request. Use a new key")
+        start = offset + _RECORD.size
+        if (stored := bytes(self._records[start : start + size])) == _FAILED:
+            raise RuntimeError(
+                "the first attempt with this key failed, and may have taken effect. Read the state before you "
+                "repeat the request with a new key"
+            )
+        return _decode(stored)
+
+    def _remember(self, key_hash: bytes, request_hash: bytes, result: bytes) -> None:
+        offset = self._forgotten_bytes + len(self._records)
+        self._records += _RECORD.pack(key_hash, request_hash, len(result)) + result
+        self._offsets[key_hash] = offset
+        self._forget_oldest()
+
+    def _forget_oldest(self) -> None:
+        while _EMPTY_BYTES + len(self._records) > self._max_bytes and len(self._offsets) > 1:
+            key_hash, _, size = _RECORD.unpack_from(self._records)
+            del self._offsets[key_hash]
+            del self._records[: _RECORD.size + size]  # A bytearray drops its start without moving the rest.
+            self._forgotten_bytes += _RECORD.size + size
+
+
+def _read(source: BinaryIO, size: int) -> bytearray:
+    """Read exactly ``size`` bytes, in pieces, because a damaged size may be far larger than the data."""
+    data = bytearray()
+    while len(data) < size:
+        if not (piece := source.read(min(size - len(data), _MIB))):
+            raise _damaged("truncated")
+        data += piece
+    return data
+
+
+def _index(records: bytearray) -> dict[bytes, int]:
+    """Return the offset of each record by its key's hash."""
+    offsets: dict[bytes, int] = {}
+    offset = 0
+    while offset + _RECORD.size <= len(records):
+        key_hash, _, size = _RECORD.unpack_from(records, offset)
+        if key_hash in offsets:
+            break
+        offsets[key_hash] = offset
+        offset += _RECORD.size + size
+    if offset != len(records):
+        raise _damaged("corrupt")
+    return offsets
+
+
+def _damaged(how: str) -> ValueError:
+    return ValueError(f"the snapshot of the RetryCache is {how}. Restore an intact snapshot")
+
+
+class _Encoder:
+    """A writer of one plain value as MessagePack, which stops as soon as the value exceeds a limit."""
+
+    def __init__(self, name: str, max_bytes: int, sorts_keys: bool) -> None:
+        self._name = name
+        self._max_bytes = max_bytes
+        self._sorts_keys = sorts_keys
+        self._packer = msgpack.Packer(
+            unicode_errors="surrogatepass"
+        )  # json.loads can return lone surrogates.
+        self._data = bytearray()
+
+    def encode(self, value: object) -> bytes:
+        self._add(value, 0)
+        return bytes(self._data)
+
+    def _add(self, value: object, depth: int) -> None:
+        if isinstance(value, _SCALARS):
+            self._data += self._scalar(value)
+        elif not isinstance(value, (list, tuple, dict)):
+            raise TypeError(
+                f"the {self._name} contains a value of type {type(value).__name__}. Convert it to None, bool, int, "
+                "float, str, bytes, list, tuple or dict"
+            )
+        elif depth == _MAX_DEPTH:
+            raise ValueError(f"the {self._name} is nested more than {_MAX_DEPTH} deep, or contains itself")
+        elif isinstance(value, dict):
+            self._data += self._packer.pack_map_header(len(value))
+            for key in sorted(value, key=self._key) if self._sorts_keys else value:
+                self._data += self._key(key)
+                self._add(value[key], depth + 1)
+        else:
+            self._data += self._packer.pack_array_header(len(value))
+            for item in value:
+                self._add(item, depth + 1)
+        if len(self._data) > self._max_bytes:
+            raise self._too_large()
+
+    def _key(self, key: object) -> bytes:
+        if not isinstance(key, _SCALARS) or key != key:
+            raise TypeError(
+                f"the {self._name} contains a dict with an unsupported key of type {type(key).__name__}. Convert "
+                "the key to a str"
+            )
+        return self._scalar(key)
+
+    def _scalar(self, value: object) -> bytes:
+        if isinstance(value, (str, bytes)):
+            if len(value) > self._max_bytes:  # before it is copied
+                raise self._too_large()
+        elif isinstance(value, int) and not -(2**63) <= value < 2**64:
+            value = msgpack.ExtType(_LARGE_INT, value.to_bytes(value.bit_length() // 8 + 1, signed=True))
+        elif value != value:
+            return _NAN
+        packed: bytes = self._packer.pack(value)
+        return packed
+
+    def _too_large(self) -> ValueError:
+        return ValueError(
+            f"the {self._name} takes more than {self._max_bytes // _MIB} MiB. Use an ID or a hash in its place"
+        )
+
+
+def _decode(data: bytes) -> Any:
+    return msgpack.unpackb(
+        data,
+        strict_map_key=False,
+        unicode_errors="surrogatepass",
+        ext_hook=lambda _, digits: int.from_bytes(digits, signed=True),
+    )
