@@ -180,7 +180,12 @@ class FutureChecker:
         checker = self._checker
         command, index = tracked.command, tracked.future.index
         entry = checker.committed[index] if 0 < index < len(checker.committed) else None
-        if entry is None or entry.data != command or entry.extensions != tracked.extensions:
+        allowed = [tracked.extensions]
+        if not tracked.extensions and server.raft is not None and server.raft._extensions_for is not None:
+            from ...store.sqlite.fsm import _FIRST_CALL  # Python can be built without SQLite.
+
+            allowed.append(_FIRST_CALL)  # ``Raft`` adds this to the first calls of a SqliteFSM.
+        if entry is None or entry.data != command or entry.extensions not in allowed:
             self._on_violation(
                 "I11",
                 f"{command!r} succeeded with index {index}, but the committed entry at that index is "
