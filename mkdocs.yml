@@ -28,6 +28,7 @@ nav:
       - tutorial/4-testing-with-faults.md
   - Library:
       - how-to/write-a-state-machine.md
+      - how-to/make-retries-safe.md
       - how-to/read-consistently.md
       - how-to/handle-leadership.md
       - how-to/write-a-store-or-transport.md

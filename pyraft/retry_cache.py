@@ -118,7 +118,7 @@ class RetryCache:
             TypeError: If ``max_bytes`` is not an int.
             ValueError: If ``max_bytes`` is not positive, or does not fit in 64 bits.
         """
-        if not isinstance(max_bytes, int) or isinstance(max_bytes, bool):
+        if isinstance(max_bytes, bool) or not isinstance(max_bytes, int):
             raise TypeError(f"max_bytes must be an int, got {type(max_bytes).__name__}")
         if not 0 < max_bytes < 2**64:
             raise ValueError("max_bytes must be positive and less than 2**64")

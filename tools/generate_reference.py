@@ -105,7 +105,7 @@ A list is kept here if making it the module's `__all__` would remove released na
 FIRST_NAMES = ["Raft", "FSM", "ApplyFuture", "Config", "LogStore", "Transport"]
 """The names with which the API index begins."""
 TOPICS = {
-    "State machines": ["fsm", "log"],
+    "State machines": ["fsm", "log", "retry_cache"],
     "Futures": ["futures"],
     "Settings and membership": ["config", "configuration"],
     "Status and events": ["status", "observers", "core", "_raft"],
