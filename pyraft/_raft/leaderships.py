@@ -14,8 +14,11 @@ from ..runtime.waiters import CancelOnLoss
 class Leadership:
     """One term in which this server leads, from ``Raft.leaderships``.
 
-    ``async with`` cancels its block when the leadership is lost, and absorbs that cancellation but no other. A
-    thread checks ``lost`` instead.
+    ``async with`` cancels its block when the leadership is lost, and absorbs that cancellation but no other.
+
+    A loop must also test ``lost.done()`` and handle ``RaftError``, in a coroutine as well as in a thread. The block
+    is canceled only once, and ``asyncio.wait_for`` or a task group can drop a cancellation that coincides with an
+    error. Pause before a retry, because awaiting a call that has already failed does not yield to the event loop.
 
     A deposed leader learns of it late, so its work can overlap with its successor's. Make the work a command, or
     pass ``token`` to a resource that rejects a token below the highest one that it has seen.
@@ -56,7 +59,7 @@ class Leadership:
         block = ([each for each in blocks if each.task is asyncio.current_task()] or blocks)[-1]
         self._blocks.remove(block)
         self._lost._remove_waker(block.on_lost)
-        return block.disarm() and isinstance(error, asyncio.CancelledError)
+        return block.disarm(error)
 
     def __repr__(self) -> str:
         return f"<Leadership token={self._token} lost={self._lost.done()}>"

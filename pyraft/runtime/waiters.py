@@ -6,9 +6,11 @@ coroutines that await a future.
 
 from __future__ import annotations
 
+import logging
 import weakref
 from collections import deque
 from collections.abc import Callable
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ..errors import WouldDeadlockError
@@ -17,6 +19,8 @@ from .threads import Runtime
 if TYPE_CHECKING:
     import asyncio
     from contextvars import Context
+
+_log = logging.getLogger(__name__)
 
 
 class _Settable(Protocol):
@@ -114,7 +118,11 @@ class _LoopSignal:
 
 
 class CancelOnLoss:
-    """A guard that cancels the current task when a lock or a leadership is lost, like ``asyncio.timeout``."""
+    """A guard that cancels the current task when a lock or a leadership is lost, like ``asyncio.timeout``.
+
+    ``Task.cancelling()`` alone cannot show whether another cancellation is under way: before Python 3.13, a
+    ``TaskGroup`` whose child fails can leave it raised permanently. So the guard also marks its own cancellation.
+    """
 
     def __init__(self) -> None:
         import asyncio
@@ -123,26 +131,85 @@ class CancelOnLoss:
         assert task is not None
         self.task: asyncio.Task[Any] = task
         self._loop = asyncio.get_running_loop()
-        self._cancelling = task.cancelling()
+        self._cancelling = self._cancelling_at_loss = task.cancelling()
+        self._message = f"the lock or leadership was lost (guard {id(self):#x})"
+        self._has_begun = False
         self._has_cancelled = False
         self._is_disarmed = False
 
     def on_lost(self) -> None:
         """Schedule the cancellation. May be called from any thread."""
         try:
-            self._loop.call_soon_threadsafe(self._cancel)
+            self._loop.call_soon_threadsafe(self._begin_cancel)
         except RuntimeError:
             pass  # The loop is closed, so the task is no longer running.
 
-    def _cancel(self) -> None:
-        if not self._is_disarmed and not self._has_cancelled:
-            self._has_cancelled = True
-            self.task.cancel()
+    def _begin_cancel(self) -> None:
+        if self._has_begun:  # A lock may report its loss twice.
+            return
+        self._has_begun = True
+        self._cancelling_at_loss = self.task.cancelling()
+        if self._cancelling_at_loss > self._cancelling:
+            # Let a pending cancellation reach the task first, or it would take on this guard's message.
+            self._loop.call_soon(self._cancel)
+        else:
+            self._cancel()
 
-    def disarm(self) -> bool:
-        """Disarm the guard, and return whether the loss was the only reason for a cancellation."""
+    def _cancel(self) -> None:
+        if not self._is_disarmed:
+            self._has_cancelled = True
+            self.task.cancel(self._message)
+
+    def disarm(self, error: BaseException | None) -> bool:
+        """Disarm the guard, and return whether ``error`` is a cancellation that only the loss has caused."""
+        from asyncio import CancelledError
+
         self._is_disarmed = True
-        return self._has_cancelled and self.task.uncancel() <= self._cancelling
+        if not self._has_cancelled:
+            return False
+        others = self.task.uncancel()
+        if not isinstance(error, CancelledError):
+            return False
+        if others <= self._cancelling:
+            return True
+        if others > self._cancelling_at_loss or error.args != (self._message,) or _interrupted_cleanup(error):
+            return False
+        if _may_have_lost_context(error):
+            _log.warning(
+                "task %s lost its lock or leadership in an except clause and stays canceled, because an earlier "
+                "cancellation may be under way. If the task should continue, await after the clause instead",
+                self.task.get_name(),
+            )
+            return False
+        return True
+
+
+def _interrupted_cleanup(error: BaseException) -> bool:
+    """Return whether ``error`` was raised while an earlier cancellation was being handled."""
+    from asyncio import CancelledError
+
+    while (earlier := error.__context__) is not None:
+        # An inner timeout ends its own cancellation by raising TimeoutError from it.
+        has_ended = isinstance(error, TimeoutError) and error.__cause__ is earlier
+        if isinstance(earlier, CancelledError) and not has_ended:
+            return True
+        error = earlier
+    return False
+
+
+def _may_have_lost_context(error: BaseException) -> bool:
+    """Return whether the context of a cancellation may hide a cleanup that it has interrupted.
+
+    A coroutine that awaits in an ``except`` clause overwrites the context that an inner coroutine has set. A clause
+    that awaits ``asyncio.sleep`` directly, as in a pause before a retry, has nothing to overwrite.
+    """
+    from asyncio import sleep
+
+    if error.__context__ is None:
+        return False
+    handler = error.__context__.__traceback__
+    innermost = [frame.f_code for frame, _ in walk_tb(error.__traceback__)][-2:]
+    return handler is None or innermost != [handler.tb_frame.f_code, sleep.__code__]
 
 
 class LoopWaiter:

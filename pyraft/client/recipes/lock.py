@@ -47,7 +47,8 @@ class Lock:
     itself.
 
     ``with`` and ``async with`` yield the ``Hold``, and raise ``LockLostError`` on exit if the lock was lost
-    during the block. ``async with`` also cancels the block as soon as the lock is lost.
+    during the block. ``async with`` also cancels the block as soon as the lock is lost. A loop in the block
+    must still test ``hold.is_lost``, because ``asyncio.wait_for`` or a task group can drop that cancellation.
     """
 
     def __init__(
@@ -173,15 +174,13 @@ class Lock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        import asyncio
-
         block = self._pop_block()
         hold, guard = block.hold, block.guard
         was_lost = hold.is_lost
-        canceled_by_loss = guard is not None and guard.disarm()
+        canceled_by_loss = guard is not None and guard.disarm(error)
         released = hold.leave()
         released.ignore_error()  # A cancellation or a lost lock may keep this task from awaiting it.
-        if canceled_by_loss and isinstance(error, asyncio.CancelledError):
+        if canceled_by_loss:
             raise _lost_error(self._name) from error
         try:
             was_lost |= await released
