@@ -66,14 +66,18 @@ def test_the_loss_cancels_the_block_and_the_loop_goes_on(cluster):
     asyncio.run(main())
 
 
-def test_the_manuals_thread_recipe_follows_the_leader_and_ends_at_shutdown():
+def test_the_manuals_thread_recipe_survives_errors_follows_the_leader_and_ends_at_shutdown():
     [recipe] = [ast.parse(block.code) for block in BLOCKS if "def run_on_leader" in block.code]
     recipe.body.pop()  # The last statement needs the page's simulated cluster.
     exec(compile(recipe, "recipe", "exec"), names := {})
     first_states = {}
 
     def run(member):
-        names["run_on_leader"](member.raft, lambda token: first_states.setdefault(token, count(member.fsm)))
+        def work(token):
+            first_states.setdefault(token, count(member.fsm))
+            raise RaftError("a change of leader failed the command")
+
+        names["run_on_leader"](member.raft, work)
 
     with ThreadPoolExecutor(3) as pool, Cluster().start() as cluster:
         tasks = [pool.submit(run, member) for member in cluster.members.values()]
