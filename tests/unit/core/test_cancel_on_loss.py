@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from pyraft import Leadership, LeadershipLostError, LockLostError, RaftError
+from pyraft.runtime.waiters import CancelOnLoss
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 
@@ -228,3 +229,17 @@ def test_a_loop_that_tests_the_loss_ends_when_its_command_fails_at_the_same_time
     for delay in range(3):
         for pause in 0, 3:
             asyncio.run(main(delay, pause))
+
+
+def test_a_loss_that_is_reported_twice_cancels_once():
+    async def main():
+        guard = CancelOnLoss()
+        guard.on_lost()
+        guard.on_lost()
+        with pytest.raises(asyncio.CancelledError) as canceled:
+            await wait()
+        await turns(3)
+        assert guard.disarm(canceled.value)
+        assert not guard.task.cancelling()
+
+    asyncio.run(main())
