@@ -51,6 +51,7 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
     # the word "call", the message is quoting a rejected request.
     (rf"(?<=[Cc]all )add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members move {} {}`"),
     (rf"add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members add {} {} --no-vote`"),
+    (r"change_members\(\)", "`pyraft members set`"),
     (r"recover_cluster\b(?:\(\))?", "`pyraft recover`"),
     (re.escape(NO_CLUSTER_HINT), "use --members to create a cluster, or --join to join an existing one"),
     (

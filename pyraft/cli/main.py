@@ -268,7 +268,7 @@ def _add_serving(commands: Any) -> None:
     serve.add_argument(
         "--members",
         metavar="ID=HOST:PORT,...",
-        help="initial members of a new cluster, including this server",
+        help="all current or intended voters, including this server",
     )
     serve.add_argument(
         "--join",

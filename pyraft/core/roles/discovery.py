@@ -36,6 +36,7 @@ from ..rules.bootstrap import (
     describe_mismatch,
     describe_non_member,
     describe_peer_mismatch,
+    describe_wait,
     is_non_member,
     sorted_by_id,
     state_after_discovery,
@@ -145,11 +146,7 @@ class Discovery:
                     self._finish()  # a leader is adding this server
                     return Transition(RoleName.FOLLOWER, pending_rpc=event)
                 case IncomingRpc():
-                    event.respond(
-                        TransportError(
-                            f"{node.id} has an empty disk and is still discovering the state of its peers"
-                        )
-                    )
+                    event.respond(TransportError(describe_wait(node.id, self._pending_voters())))
                 case ProposalsWaiting():
                     reject_proposals(node)
                 case BootstrapRequested():
@@ -206,7 +203,7 @@ class Discovery:
         node, configuration = self._node, self._configuration
         if self._is_non_member():
             address = node.header.addr
-            return [describe_non_member(node.id, address, configuration, self._peer_info)]
+            return [describe_non_member(node.id, address, self._peer_info)]
         if cluster_exists(self._peer_info.values()):
             return []
         now = node.runtime.now()

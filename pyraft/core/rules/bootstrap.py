@@ -224,18 +224,29 @@ def describe_mismatch(local: Configuration, peer: str, remote: Configuration) ->
     )
 
 
-def describe_non_member(
-    own_id: str, own_address: str, local: Configuration, responses: Mapping[str, PeerInfo]
-) -> str:
+def describe_non_member(own_id: str, own_address: str, responses: Mapping[str, PeerInfo]) -> str:
     """Return the message for an empty server whose peers already belong to a cluster that excludes it."""
     peer, info = next((peer, s) for peer, s in sorted(responses.items()) if is_non_member(own_id, [s]))
-    peer_configuration = info.configuration
-    names = ", ".join(display_name(member.id) for member in peer_configuration.servers)
+    names = ", ".join(display_name(member.id) for member in info.configuration.servers)
     return (
-        f"{display_name(peer)} belongs to a cluster ({names}) that does not include {display_name(own_id)}: "
-        f"call add_voter({own_id!r}, {own_address!r}) on its leader. If that cluster was created with "
-        f"{_format_members(peer_configuration)} by mistake, stop it, move its data directories away, and "
-        f"restart it with this server's initial configuration: {_format_members(local)}"
+        f"{display_name(peer)} belongs to a cluster ({names}) that does not include {display_name(own_id)}, "
+        "so this server is waiting to be added: call change_members() with all intended voters on a member "
+        f"of that cluster, or call add_voter({own_id!r}, {own_address!r}) on its leader"
+    )
+
+
+def describe_wait(own_id: str, pending: Collection[str]) -> str:
+    """Return why an empty server rejects a request while the ``pending`` voters have not responded.
+
+    The leader quotes this text in the error of a membership change.
+    """
+    name = display_name(own_id)
+    if not pending:
+        return f"{name} has an empty disk and is still discovering the state of its peers"
+    # The restart is needed because a server that has been added no longer polls, and so misses the removal.
+    return (
+        f"{name} has an empty disk and needs a response from {', '.join(map(display_name, pending))}. If such "
+        f"a voter is gone permanently, call remove_server, omit it from bootstrap= and restart {name}"
     )
 
 

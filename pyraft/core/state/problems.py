@@ -565,9 +565,9 @@ def _membership_warnings(own_id: str, stored: Configuration, listed: Configurati
         return []
     return [
         "bootstrap= differs from the stored configuration, which takes precedence: "
-        f"{'; '.join(differences)}. A server that is added must start with an empty data directory. If the "
-        "membership changed while this server was down, it will receive the change from the leader. "
-        f"{EMPTY_START}"
+        f"{'; '.join(differences)}. If the list names the intended voters, one call of change_members() "
+        "applies it. If the membership changed while this server was down, it will receive the change from "
+        f"the leader. {EMPTY_START}"
     ]
 
 

@@ -99,3 +99,40 @@ def test_a_cluster_moves_to_new_machines_although_its_leaders_are_killed(servers
 
     eventually(repeat, "a repeated call succeeds")
     assert json.loads(capsys.readouterr().out) == {"steps": [], "done": True}
+
+
+def test_one_list_for_every_member_repairs_grows_and_shrinks_a_cluster(tmp_path):
+    ports, running = dict(zip("abcde", free_ports(5), strict=True)), {}
+
+    def start(ids):
+        for id in set(ids) - running.keys():
+            running[id] = Process(tmp_path, id, *free_ports(1), {id: ports[id] for id in ids})
+            running[id].start()
+
+    def run(*command):
+        clients = ",".join(server.clients for server in running.values())
+        eventually(lambda: main([*command, "--servers", clients]) == 0, f"{command} succeeds")
+
+    def set_voters(ids):
+        run("members", "set", *(f"{id}=127.0.0.1:{ports[id]}" for id in ids))
+        eventually(lambda: all(is_ready(running[id]) for id in ids), "the voters are ready")
+
+    try:
+        start("abc")
+        run("put", "colour", "red")
+        eventually(lambda: all(map(is_ready, running.values())), "all members are ready")
+        running.pop("c").kill()
+        set_voters("ab")
+
+        start("abde")
+        eventually(lambda: "`pyraft members set`" in running["d"].log.read_text(), "d says how to add it")
+        assert not is_ready(running["d"])
+        set_voters("abde")
+
+        set_voters("ade")
+        running.pop("b").kill()
+        eventually(lambda: send_http(running["e"], "GET", "/v1/keys/colour").body == b"red", "e has the key")
+        assert [member["id"] for member in get(running["e"], "/v1/members")["members"]] == ["a", "d", "e"]
+    finally:
+        for server in running.values():
+            server.kill()

@@ -14,7 +14,7 @@ import pytest
 import pyraft
 from pyraft._advice import ADVICE, shell_word, to_cli_advice
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.rules.bootstrap import PeerInfo, describe_non_member
+from pyraft.core.rules.bootstrap import PeerInfo, describe_mismatch, describe_non_member, describe_wait
 from pyraft.core.rules.membership import Change, MembershipChange
 from pyraft.core.state.problems import describe_peer_error, outgrown_warnings, startup_warnings
 from pyraft.errors import TransportError
@@ -35,14 +35,20 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
                 "`pyraft recover` gives",
                 "--members differs from the stored configuration",
                 "`pyraft members add n4 e:1`",
+                "one call of `pyraft members set` applies it",
                 "call `pyraft members remove`",
             ],
         ),
         (startup_warnings("w", "x:1", OLD, None), ["`pyraft members move w x:1`"]),
         (
-            [describe_non_member("n 1", "a:1", KNOWN, {"n2": PeerInfo(2, 5, KNOWN)})],
-            ["`pyraft members add 'n 1' a:1`", "with n1=a:1,n2=b:1,n3=c:1 by mistake"],
+            [describe_non_member("n 1", "a:1", {"n2": PeerInfo(2, 5, KNOWN)})],
+            ["`pyraft members add 'n 1' a:1`", "waiting to be added: call `pyraft members set` with"],
         ),
+        (
+            [describe_wait("n4", ["n2", "n3"])],
+            ["from n2, n3.", "call `pyraft members remove`, omit it from --members and restart n4"],
+        ),
+        ([describe_wait("n4", [])], ["still discovering"]),
         (
             server(configuration=Configuration()).problems.describe(),
             ["--members to create a cluster", "--join to join an existing one"],
@@ -122,7 +128,8 @@ def real_messages():
         *outgrown_warnings("n1", KNOWN, Configuration.of_voters({"n1": "a:1"})),
         *startup_warnings("w", "x:1", OLD, None),
         *server(configuration=Configuration()).problems.describe(),
-        describe_non_member("n4", "d:1", KNOWN, {"n2": PeerInfo(2, 5, KNOWN)}),
+        describe_non_member("n4", "d:1", {"n2": PeerInfo(2, 5, KNOWN)}),
+        describe_mismatch(KNOWN, "n2", OLD),
         describe_peer_error("WRONG_VERSION_NUMBER", "n1", "a:1"),
         str(MembershipChange(Change.DEMOTE_VOTER, "n1")),
         str(MembershipChange(Change.ADD_NONVOTER, "n1", "a:1")),
