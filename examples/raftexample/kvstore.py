@@ -14,6 +14,8 @@ def encode_write(key, value):
 
     Bytes that are not valid UTF-8 survive the round trip, because JSON preserves lone surrogates.
     """
+    if not isinstance(key, str):  # A snapshot would silently turn 12 into "12".
+        raise TypeError(f"key must be a str, got {type(key).__name__}")
     return json.dumps([key, value.decode(errors="surrogateescape")]).encode() + b"\n"
 
 

@@ -3,15 +3,22 @@
 import json
 from hashlib import sha256
 
-from pyraft import FSM
+from pyraft import FSM, KeyReusedError, RetryCache
 
-REMEMBERED = 5_000  # requests; this must be the same on every member
+COMMANDS = ["hold", "buy", "expire"]
+HEADER = b"seats 2\n"
+
+
+def encode(key, now, name, *arguments):
+    if name not in COMMANDS:  # In the log, it would stop every member.
+        raise ValueError(f"add {name!r} to COMMANDS")
+    return json.dumps([key, now, f"v2/{name}", arguments]).encode()
 
 
 class Seats(FSM):
     def __init__(self):
         self.seats = {}
-        self.responses = {}
+        self.retries = RetryCache()
 
     def hold(self, now, seat, owner, seconds):
         if seat in self.seats:
@@ -37,31 +44,33 @@ class Seats(FSM):
     def overdue(self, now):
         return [seat for seat, each in self.seats.items() if each["state"] == "held" and each["until"] <= now]
 
-    def snapshot(self):  # Do not sort: the order of the responses decides which is forgotten next.
-        return json.dumps(["seats 1", self.seats, self.responses]).encode()
+    def snapshot(self):
+        seats = json.dumps(list(self.seats.items()))  # Pairs keep integer keys.
+        if dict(json.loads(seats)) != self.seats:
+            raise TypeError("JSON would change a record; use only lists and string keys in it")
+        return HEADER + self.retries.snapshot() + seats.encode()
 
     def restore(self, source):
-        version, *state = json.load(source)
-        if version != "seats 1":
-            raise ValueError(f"unknown snapshot format {version!r}")
-        self.seats, self.responses = state
+        if (header := source.read(len(HEADER))) != HEADER:
+            raise ValueError(f"unknown snapshot format {header!r}; run the release that wrote it")
+        self.retries.restore(source)
+        self.seats = dict(json.load(source))
 
     def digest(self):  # `pyraft verify` compares this between members.
         return sha256(self.snapshot()).digest()
 
     def apply(self, log):
-        key, now, name, arguments = json.loads(log.data)
-        if not hasattr(self, name):
-            raise NotImplementedError(f"unknown command {name!r}; upgrade this member")
-        request = sha256(json.dumps([name, arguments], sort_keys=True).encode()).hexdigest()
+        key, now, command, arguments = json.loads(log.data)
+        version, _, name = command.partition("/")
+        if version != "v2" or name not in COMMANDS:
+            raise NotImplementedError(f"unknown command {command!r}; run the release that wrote it")
+        method = getattr(self, name)
         if key is None:
-            return getattr(self, name)(now, *arguments)
-        if key not in self.responses:  # Store text, which later commands cannot modify.
-            self.responses[key] = request, json.dumps(getattr(self, name)(now, *arguments))
-        if len(self.responses) > REMEMBERED:
-            del self.responses[next(iter(self.responses))]
-        first, response = self.responses[key]
-        return json.loads(response) if request == first else [422, {"error": "another request used this key"}]
+            return method(now, *arguments)
+        try:
+            return self.retries.once(key, [name, arguments], lambda: method(now, *arguments))
+        except KeyReusedError:
+            return 422, {"error": "another request used this key"}
 
     def is_fatal(self, error):
         return isinstance(error, NotImplementedError) or super().is_fatal(error)

@@ -12,7 +12,7 @@ from typing import Annotated
 import uvicorn
 from fastapi import FastAPI, Header, Query
 from fastapi.responses import JSONResponse
-from seats import Seats
+from seats import Seats, encode
 
 from pyraft import Raft, RaftError, ReadTimeoutError
 from pyraft.server import AccessList, App, Authorizer
@@ -26,7 +26,7 @@ Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1, max_length=64
 
 
 async def submit(key, method, *arguments):
-    command = json.dumps([key, time.time(), method.__name__, arguments]).encode()
+    command = encode(key, time.time(), method.__name__, *arguments)
     status, body = await raft.apply(command, timeout=5, forward=True)
     return JSONResponse(body, status)
 
@@ -57,7 +57,7 @@ async def get(seat: str, seen: str | None = None):
 async def expire_holds():
     async for leadership in raft.leaderships():
         async with leadership:
-            while True:
+            while not leadership.lost.done():
                 with suppress(RaftError):  # The next round tries again.
                     if await raft.read(lambda fsm: fsm.overdue(time.time()), timeout=5):
                         await submit(None, Seats.expire)

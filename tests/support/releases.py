@@ -30,8 +30,10 @@ def releases_since(commit):
     return oldest_first[oldest_first.index(commit) :]
 
 
-def _git(*arguments):
-    command = ["git", "-C", str(PROJECT), *arguments]
+@functools.cache
+def code_of(commit, *paths):
+    """Return a folder with the package and ``paths`` at ``commit``. Tests share it and must not change it."""
+    command = ["git", "-C", str(PROJECT), "archive", commit, "pyraft", *paths]
     give_up = pytest.fail if os.environ.get("REQUIRE_HISTORY") else pytest.skip
     try:
         found = subprocess.run(command, capture_output=True, timeout=WAIT_TIMEOUT)
@@ -39,21 +41,9 @@ def _git(*arguments):
         give_up("needs git")
     if found.returncode:
         give_up(f"needs the project's history: {found.stderr.decode().strip()}")
-    return found.stdout
-
-
-def file_of(commit, path):
-    """Return the text of a file at ``commit``."""
-    return _git("show", f"{commit}:{path}").decode()
-
-
-@functools.cache
-def code_of(commit):
-    """Return a folder with the package at ``commit``. Tests share the folder and must not change it."""
-    archive = _git("archive", commit, "pyraft")
     folder = Path(tempfile.mkdtemp(prefix=f"pyraft-{commit}-"))
     atexit.register(shutil.rmtree, folder)
-    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+    with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(folder)  # noqa: S202  (our own)
     if commit == "f95b1a6c":  # As released, it cannot be imported on Python 3.13.16, 3.14.8 and later.

@@ -10,7 +10,7 @@ from pyraft import Config, Log, RaftError
 from pyraft.store import encode_call
 from pyraft.testing import SimCluster
 from tests.support.doc_pages import BLOCKS
-from tests.support.releases import file_of
+from tests.support.releases import code_of
 from tests.support.simulated import check_outcome
 
 SMALL_LOGS = Config(snapshot_threshold=10, snapshot_interval=0.5, trailing_logs=2)
@@ -72,7 +72,8 @@ def test_table_forgets_its_oldest_keys():
 
 
 def test_earlier_example_adopts_the_cache():
-    names = define(file_of("4ede6e94", "examples/reservations/seats.py"), "REMEMBERED = 2", ADOPTION)
+    example = code_of("4ede6e94", "examples/reservations") / "examples/reservations/seats.py"
+    names = define(example.read_text(), "REMEMBERED = 2", ADOPTION)
     old, new = names["Seats"](), names["CachedSeats"]()
 
     def send(fsm, key, name, *arguments):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import runpy
 import shutil
 import signal
@@ -19,20 +20,27 @@ import pytest
 from pyraft import Log
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.markdown import blocks_of
-from tests.support.ports import free_base
+from tests.support.ports import free_ports
 from tests.support.project import PROJECT
+from tests.support.releases import code_of
 
 EXAMPLE = PROJECT / "examples" / "reservations"
 SEATS, SERVICE = ((EXAMPLE / name).read_text() for name in ("seats.py", "service.py"))
 BLOCKS = blocks_of((PROJECT / "docs" / "tutorial" / "build-a-service.md").read_text(), "build-a-service.md")
 *SHOWN, NEW_COMMAND, NEW_ROUTE = (block.code for block in BLOCKS if block.language == "python")
-START, INSPECT, BACK_UP = (block.code.splitlines() for block in BLOCKS if block.language == "sh")
+CHECK = SHOWN.pop(1)
+START, INSPECT, GROW, BACK_UP = (block.code.splitlines() for block in BLOCKS if block.language == "sh")
 STATE = runpy.run_path(str(EXAMPLE / "seats.py"))
 NAMES = ("n1", "n2", "n3")
 
 
 def apply(fsm, key, now, name, *arguments):
-    return fsm.apply(Log(1, 1, data=json.dumps([key, now, name, arguments]).encode()))
+    return fsm.apply(Log(1, 1, data=STATE["encode"](key, now, name, *arguments)))
+
+
+def earlier_example():
+    """Return the folder of the example in release 0.7, which kept its own table of responses."""
+    return code_of("4ede6e94", "examples/reservations") / "examples" / "reservations"
 
 
 def test_page_shows_the_whole_example():
@@ -52,25 +60,68 @@ def test_retry_gets_the_first_response_even_if_it_was_a_refusal():
     assert fsm.seats == {}
 
 
-def test_restored_member_forgets_the_same_key():
+@pytest.mark.parametrize("seat", ["12", 12])
+def test_restored_member_keeps_seats_and_responses(seat):
     original, restored = STATE["Seats"](), STATE["Seats"]()
-    for number in range(STATE["REMEMBERED"], 0, -1):
-        apply(original, str(number), 0, "buy", "a1", "ann")
+    held = apply(original, "k1", 0, "hold", seat, "ann", 5)
+    apply(restored, "k2", 0, "hold", "other", "cy", 5)
     restored.restore(io.BytesIO(original.snapshot()))
-    for fsm in (original, restored):
-        apply(fsm, "next", 0, "buy", "a1", "ann")
 
-    assert len(restored.responses) == STATE["REMEMBERED"]
     assert restored.digest() == original.digest()
+    assert apply(restored, "k1", 1, "hold", seat, "ann", 5) == held
+    assert apply(restored, "k2", 1, "hold", seat, "bob", 5)[0] == 409
+    assert restored.digest() != original.digest()
+
+
+@pytest.mark.parametrize("seats", [{"a1": {12: "ann"}}, {"a1": {"at": (1, 2)}}, {(1, 2): {}}])
+def test_snapshot_rejects_a_state_that_json_would_change(seats):
+    fsm = STATE["Seats"]()
+    fsm.seats = seats
+    with pytest.raises(TypeError):
+        fsm.snapshot()
+
+
+def test_key_value_example_rejects_a_key_that_json_would_change():
+    encode_write = runpy.run_path(str(EXAMPLE.parent / "raftexample" / "kvstore.py"))["encode_write"]
+    assert encode_write("12", b"red") == b'["12", "red"]\n'
+    with pytest.raises(TypeError, match="must be a str"):
+        encode_write(12, b"red")
+
+
+def test_unlisted_method_cannot_be_submitted():
+    with pytest.raises(ValueError, match="add 'overdue' to COMMANDS"):
+        STATE["encode"]("k1", 0, "overdue")
+
+
+@pytest.mark.parametrize("command", ["v2/overdue", "v3/expire", "expire"])
+def test_unlisted_method_or_other_version_is_fatal(command):
+    fsm = STATE["Seats"]()
+    with pytest.raises(NotImplementedError, match=command) as raised:
+        fsm.apply(Log(1, 1, data=json.dumps(["k1", 0, command, []]).encode()))
+    assert fsm.is_fatal(raised.value)
+
+
+@pytest.mark.slow
+def test_earlier_example_stops_on_a_current_command():
+    fsm = runpy.run_path(str(earlier_example() / "seats.py"))["Seats"]()
+    with pytest.raises(NotImplementedError) as raised:
+        apply(fsm, "k1", 0, "hold", "a1", "ann", 5)
+    assert fsm.is_fatal(raised.value)
+
+
+@pytest.mark.slow
+def test_state_machine_passes_the_pages_check():
+    env = os.environ | {"PYTHONPATH": str(PROJECT)}
+    subprocess.run([sys.executable, "-c", CHECK], cwd=EXAMPLE, env=env, check=True, timeout=WAIT_TIMEOUT)
 
 
 class Service:
-    """Three processes that run a copy of the example."""
+    """Processes that run a copy of the example."""
 
-    def __init__(self, home):
-        base = free_base()
+    def __init__(self, home, names=NAMES):
+        base = free_ports(15)[0]
         self.home, self.processes = shutil.copytree(EXAMPLE, home), {}
-        self.ports = {name: base + number for number, name in enumerate(NAMES)}
+        self.ports = {name: base + number for number, name in enumerate(names)}
         script = "\n".join([*START[:2], 'printf %s "$PYRAFT_TOKEN"'])
         self.token = subprocess.check_output(["sh", "-ec", script], cwd=home, text=True)
         self.env = os.environ | {
@@ -97,14 +148,14 @@ class Service:
     def connect(self, name):
         return closing(HTTPConnection("127.0.0.1", self.ports[name], timeout=WAIT_TIMEOUT))
 
-    def send(self, name, path, key=None, **headers):
-        """Repeat a request while its outcome is unknown. A request with a key is a POST."""
+    def send(self, name, path, key=None, body=None, **headers):
+        """Repeat a request while its outcome is unknown. A request with a key or a body is a POST."""
+        if key:
+            headers["Idempotency-Key"] = key
 
         def attempt():
             with suppress(ConnectionError), self.connect(name) as connection:
-                connection.request(
-                    "POST" if key else "GET", path, None, {"Idempotency-Key": key} if key else headers
-                )
+                connection.request("POST" if key or body is not None else "GET", path, body, headers)
                 response = connection.getresponse()
                 return response.status != 503 and (response.status, json.load(response))
 
@@ -112,6 +163,9 @@ class Service:
 
     def leader(self):
         return self.send("n1", "/raft/v1/status", Authorization=f"Bearer {self.token}")[1]["leader"]
+
+    def snapshot(self, name):
+        assert self.send(name, "/raft/v1/snapshot", body="", Authorization=f"Bearer {self.token}")[0] == 200
 
     def run(self, command):
         subprocess.run(
@@ -165,7 +219,8 @@ def test_service_survives_a_leader_kill_and_the_operators_steps(tmp_path, capfd)
             assert poll.getresponse().status == 503
 
         # The deployment misses n3, which must stop instead of diverging.
-        (home / "seats.py").write_text(SEATS + indent(NEW_COMMAND, "    "))
+        listed = SEATS.replace("COMMANDS = [", 'COMMANDS = ["refund", ')
+        (home / "seats.py").write_text(listed + indent(NEW_COMMAND, "    "))
         service.start("n1")
         (home / "service.py").write_text(SERVICE.replace("async def main", NEW_ROUTE + "async def main"))
         assert service.stop("n2", signal.SIGINT) == 0
@@ -177,6 +232,19 @@ def test_service_survives_a_leader_kill_and_the_operators_steps(tmp_path, capfd)
         for command in INSPECT:
             service.run(command)
 
+        # The cluster grows with the page's commands, on this test's ports.
+        base = service.ports["n1"]
+        export, *_, change = (
+            re.sub(r":700(\d)", lambda n: f":{base + 9 + int(n[1])}", line) for line in GROW
+        )
+        service.env["MEMBERS"] = export.split("'")[1]
+        service.ports |= {"n4": base + 3, "n5": base + 4}
+        service.launch("n4")
+        service.launch("n5")
+        service.run(change)
+        assert service.stop("n1") == service.stop("n2") == 0  # The quorum now needs both new members.
+        assert send("n5", "/seats/a1/buy?owner=bob", "k3") == sold
+
         # A bug in the leader's task ends the process. A cluster of one makes that process the leader.
         service.close()
         shutil.rmtree(home / "data")
@@ -185,4 +253,59 @@ def test_service_survives_a_leader_kill_and_the_operators_steps(tmp_path, capfd)
         service.launch("n1")
         assert service.processes["n1"].wait(WAIT_TIMEOUT) == 1
         errors = capfd.readouterr().err
-        assert "ZeroDivisionError" in errors and "unknown command 'refund'" in errors
+        assert "ZeroDivisionError" in errors and "unknown command 'v2/refund'" in errors
+
+
+@pytest.mark.slow
+def test_service_stops_on_the_earlier_examples_data_and_leaves_it_intact(tmp_path, capfd):
+    with closing(Service(tmp_path / "service", ["n1"])) as service:
+        request = "n1", "/seats/a1/hold?owner=ann&seconds=3600", "k1"
+
+        def deploy(example):
+            shutil.copytree(example, service.home, dirs_exist_ok=True)
+            service.launch("n1")
+
+        deploy(earlier_example())
+        held = service.send(*request)
+        for problem in ("unknown command 'hold'", "unknown snapshot format"):
+            if "snapshot" in problem:
+                service.snapshot("n1")
+            assert service.stop("n1") == 0
+            deploy(EXAMPLE)
+            assert service.processes["n1"].wait(WAIT_TIMEOUT) == 1
+            assert re.search(f"{problem}.*run the release that wrote it", capfd.readouterr().err)
+            deploy(earlier_example())
+            assert service.send(*request) == held
+
+        # A backup of that data is refused, and the member continues.
+        service.run(BACK_UP[0])
+        service.close()
+        shutil.rmtree(service.home / "data")
+        deploy(EXAMPLE)
+        held = service.send(*request)
+        with pytest.raises(subprocess.CalledProcessError):
+            service.run(BACK_UP[1])
+        assert "unknown snapshot format" in capfd.readouterr().err
+        assert service.send(*request) == held
+
+
+@pytest.mark.slow
+def test_member_keeps_serving_after_bad_requests(tmp_path):
+    with closing(Service(tmp_path / "service", ["n1"])) as service:
+        service.start("n1")
+        token = {"Authorization": f"Bearer {service.token}"}
+        for path in ("sessions?ttl=5", "keys/a?add=1", "queues/a"):
+            assert service.send("n1", f"/raft/v1/{path}", body="", **token)[0] == 501
+        for seconds in ("0", "nan", "1e999", "9" * 5000):
+            assert service.send("n1", f"/seats/a1/hold?owner=ann&seconds={seconds}", "k1")[0] == 422
+        for key in (" ", "k" * 65):
+            assert service.send("n1", "/seats/a1/hold?owner=ann", key)[0] == 422
+        for number, text in enumerate(["%00", "%ff", "%ed%a0%80", "%22%5c", "x" * 5000]):
+            assert service.send("n1", f"/seats/{text}/hold?owner={text}", f"\xff{number}")[0] == 200
+
+        service.snapshot("n1")
+        for path in ("/raft/", "/raft/metrics"):
+            with service.connect("n1") as connection:
+                connection.request("GET", path, None, token)
+                assert connection.getresponse().status == 200
+        assert service.stop("n1") == 0
