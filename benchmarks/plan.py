@@ -271,7 +271,7 @@ def other() -> list[Group]:
     no_snapshots = {"snapshot_threshold": 1 << 40}
     return [
         Group("load", subjects, 3, [ONE, tasks(1024), *PEAK], seconds=1.0, warm_up=0.3),
-        Group("other", subjects, 3, [*READS, *BUSY, *large], seconds=0.7, warm_up=0.1),
+        Group("other", subjects, 3, [*READS, ONE, *BUSY, *large], seconds=0.7, warm_up=0.1),
         Group("servers-5", subjects, 3, PEAK, servers=5, seconds=1.0, warm_up=0.3),
         Group("idle", both, 1, kind="idle"),
         Group("catch-up", both, 1, kind="catch_up", config=no_snapshots, options={"count": 10**6}),

@@ -33,7 +33,8 @@ def report(groups: Sequence[Group], values: Values) -> str:
             cells = [f"{median(seconds):.2f} s" if seconds else "Not measured" for seconds in kills]
             short.append(["**Failover** after the leader's process is killed", *cells])
         parts += ["### For the README", markdown(short), "### For the performance page", markdown(lines)]
-    if found := _named(groups, "arrivals"):
+    shown = set(map(_disk, loads))  # Those tables have a row for arrivals.
+    if found := [group for group in _named(groups, "arrivals") if _disk(group) not in shown]:
         parts.append(markdown(_arrival_lines(found, values)))
     return "\n\n".join(parts)
 

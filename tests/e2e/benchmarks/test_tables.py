@@ -201,5 +201,6 @@ def test_published_tables_and_curves_keep_disks_and_subjects_apart():
     assert cells(text, "**Failover**") == ["Not measured"] * 4
     assert cells(text, "")[3] == "hashicorp/raft, raft-wal with LogCache, TCP"
     assert cells(text, "Median latency at")[1] == "hashicorp/raft, raft-wal with LogCache, gRPC"
+    assert "Fast disk" not in text[text.index("Median latency at") :]
     assert cells(text, "8 ms added") == ["9.0 ms", "10.0 ms", "0.90"]
     assert [points[300] for _, _, points in published.curves(groups, values)] == [1, 2, 3, 4]
