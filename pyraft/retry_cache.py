@@ -42,7 +42,7 @@ class RetryCache:
 
     The cache is part of the state machine's state. Create it in ``__init__``, call ``once`` from ``apply``, and
     include it in ``snapshot`` and ``restore``. It is not thread-safe. ``len()`` is the number of remembered
-    keys, and pickling or copying the cache uses the bytes of ``snapshot``.
+    keys, so an empty cache is false. Pickling or copying the cache uses the bytes of ``snapshot``.
 
     The cache reads no clock. It forgets the oldest keys when its snapshot would exceed 32 MiB, and a retry of a
     forgotten key runs again. A key takes 34 bytes plus its result in MessagePack, so about 450,000 keys fit if
@@ -136,6 +136,10 @@ class RetryCache:
             ValueError: If the snapshot is truncated or is not that of a ``RetryCache``. The cache is unchanged.
         """
         self._check_not_running("restore")
+        if not hasattr(source, "read"):
+            raise TypeError(
+                f"source must be a binary stream, got {type(source).__name__}. Use io.BytesIO for bytes"
+            )
         if (magic := bytes(_read(source, len(_MAGIC)))) != _MAGIC:
             raise ValueError(
                 f"expected the snapshot of a RetryCache, which starts with {_MAGIC!r}, but found {magic!r}. Check "

@@ -12,7 +12,7 @@ HEADER = b"seats 2\n"
 def encode(key, now, name, *arguments):
     if name not in COMMANDS:  # In the log, it would stop every member.
         raise ValueError(f"add {name!r} to COMMANDS")
-    return json.dumps([key, now, f"v2/{name}", arguments]).encode()
+    return json.dumps([key, now, f"v2/{name}", arguments], allow_nan=False).encode()
 
 
 class Seats(FSM):
@@ -47,7 +47,7 @@ class Seats(FSM):
     def snapshot(self):
         seats = json.dumps(list(self.seats.items()))  # Pairs keep integer keys.
         if dict(json.loads(seats)) != self.seats:
-            raise TypeError("JSON would change a record; use only lists and string keys in it")
+            raise TypeError("JSON would change a record; avoid tuples, NaN and nested integer keys")
         return HEADER + self.retries.snapshot() + seats.encode()
 
     def restore(self, source):

@@ -213,6 +213,7 @@ def test_bad_arguments_change_nothing():
     cache = RetryCache()
     for error, method, *arguments in [
         *((TypeError, cache.once, key, None, never) for key in (None, b"k", 1)),
+        (TypeError, cache.restore, cache.snapshot()),
         (ValueError, cache.once, "", None, never),
         (TypeError, cache.once, "k", None, "a result"),
         *((TypeError, cache.resize, size) for size in (1e6, True, "1")),
