@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.project import run_python
 
+pytestmark = pytest.mark.version_dependent
+
 PROGRAM = """
 import importlib, pkgutil, pyraft
 for module in pkgutil.walk_packages(pyraft.__path__, "pyraft."):

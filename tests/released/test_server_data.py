@@ -17,6 +17,8 @@ from tests.released.make_store_data import apply
 from tests.support.ports import free_addresses
 from tests.support.releases import releases_since
 
+pytestmark = pytest.mark.version_dependent
+
 RELEASES = {
     "f95b1a6c": ["sqlite", "replicated", "queues"],
     "25136759": ["sqlite", "replicated", "queues"],

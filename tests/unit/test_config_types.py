@@ -10,6 +10,8 @@ import pytest
 from pyraft import Config, ReloadableConfig
 from tests.support.project import environment
 
+pytestmark = pytest.mark.version_dependent
+
 DURATIONS = [
     (kind, field)
     for kind in (Config, ReloadableConfig)

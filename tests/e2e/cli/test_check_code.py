@@ -18,6 +18,8 @@ from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.offline_commands import directory_state, pyraft
 from tests.support.ports import free_addresses
 
+pytestmark = pytest.mark.version_dependent
+
 
 class Shop(Replicated):
     def __init__(self):

@@ -19,7 +19,10 @@ from tests.support.lock_command import has_ended
 from tests.support.project import environment
 from tests.support.terminals import in_terminal
 
-pytestmark = pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed")
+pytestmark = [
+    pytest.mark.version_dependent,
+    pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed"),
+]
 beside_flock = pytest.mark.parametrize("environ", ["pyraft", "flock"], indirect=True)
 
 SCRIPTS = {

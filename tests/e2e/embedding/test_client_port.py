@@ -16,7 +16,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import kill_all, starts
 from tests.support.ports import free_addresses
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.version_dependent, pytest.mark.slow]
 
 
 @pytest.fixture

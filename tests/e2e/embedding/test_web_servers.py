@@ -12,7 +12,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import ROOT, STATE, Site, kill_all, pid_of, starts, wait_until_gone
 from tests.support.markdown import blocks_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.version_dependent, pytest.mark.slow]
 
 EMBED = """
 import os, pyraft

@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.certificates import make_tls
 
+pytestmark = pytest.mark.version_dependent
+
 RECORDER = """
 import sys, threading
 

@@ -10,7 +10,11 @@ import pytest
 
 from tests.support.ports import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")]
+pytestmark = [
+    pytest.mark.version_dependent,
+    pytest.mark.slow,
+    pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
+]
 
 PRELUDE = """
 import asyncio, os, socket, sys

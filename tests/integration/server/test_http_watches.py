@@ -18,6 +18,8 @@ from pyraft.store.table import Cells
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import any_follower, running, send_http
 
+pytestmark = pytest.mark.version_dependent
+
 
 @pytest.fixture
 def server(servers):

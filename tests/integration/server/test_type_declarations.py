@@ -20,6 +20,8 @@ from pyraft.store.replicated import UpdateNeededError
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.version_dependent
+
 
 class Status(Enum):
     OPEN = 1

@@ -8,7 +8,10 @@ import pytest
 
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs fork and a second loopback address")
+pytestmark = [
+    pytest.mark.version_dependent,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs fork and a second loopback address"),
+]
 
 PRELUDE = """
 import logging, os, socket, subprocess, sys

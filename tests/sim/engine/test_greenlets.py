@@ -14,9 +14,10 @@ from pyraft.testing.scenario import Scenario, run_scenario
 from pyraft.testing.sim.tasks import SimulationError
 from pyraft.testing.sim_kv import encode_command
 
-pytestmark = pytest.mark.skipif(
-    sys.gettrace() is not None, reason="tasks run on threads while a tracer is active"
-)
+pytestmark = [
+    pytest.mark.version_dependent,
+    pytest.mark.skipif(sys.gettrace() is not None, reason="tasks run on threads while a tracer is active"),
+]
 
 
 def real_threads(cluster):
