@@ -11,8 +11,25 @@ permissions:
 
 jobs:
   test:
+    name: ${{ matrix.stage }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: # A test compares this list with `.ci/run --list`.
+          - check
+          - quick-3.11
+          - slow
+          - simulator
+          - power-loss
+          - lowest
+          - quick-3.12
+          - quick-3.13
+          - quick-3.14
+          - quick-3.15
+          - newest
+          - adapters
     steps:
       - uses: actions/checkout@v6
         with:
@@ -22,16 +39,18 @@ jobs:
         with:
           python-version: "3.11"
       - uses: actions/setup-go@v6
+        if: matrix.stage == 'slow'
         with:
           go-version: stable
           cache-dependency-path: tests/e2e/interop/go/*/*.sum
-      - name: Install micromamba, with which .ci/run gets the newest Python
+      - name: Install micromamba, with which .ci/run gets the other Pythons
         uses: mamba-org/setup-micromamba@v3
         with:
-          micromamba-version: 2.9.0-0 # .ci/run parses its output.
+          micromamba-version: 2.9.0-0
           init-shell: none
       # The image already has Chromium, iproute2 and a C compiler.
       - name: Install the programs that the tests run
+        if: matrix.stage == 'slow'
         run: |
           sudo apt-get update
           sudo apt-get install --yes haproxy nginx prometheus
@@ -40,13 +59,13 @@ jobs:
       - name: Run .ci/run
         run: |
           set -o pipefail
-          .ci/run 2>&1 | tee "$RUNNER_TEMP/ci.log"
-      - name: Fail if .ci/run had to leave out a stage
+          .ci/run ${{ matrix.stage }} 2>&1 | tee "$RUNNER_TEMP/ci.log"
+      - name: Fail if .ci/run had to leave anything out
         run: if grep '^NOT tested' "$RUNNER_TEMP/ci.log"; then exit 1; fi
       - name: Keep failed seeds and disks
         if: failure()
         uses: actions/upload-artifact@v7
         with:
-          name: simulation-results
+          name: simulation-results-${{ matrix.stage }}
           path: simulation-results/
           if-no-files-found: ignore
