@@ -13,7 +13,7 @@ from urllib.parse import quote
 from ..client.http.transport import Endpoint, HttpResponse
 from .cluster import ClusterClient, RejectedError, checked_text
 from .exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
-from .output import print_json, print_out, print_safely, print_table, printable
+from .output import print_json, print_out, print_table, print_wrapped, printable, terminal_width
 
 _CATCH_UP_SECONDS = 30.0
 """The default timeout for adding or promoting a server.
@@ -37,7 +37,9 @@ def status(options: Namespace) -> int:
     """
     try:
         client = ClusterClient(options)
-        cluster = _strict_status(client) if options.strict else client.get_json("/v1/status")
+        cluster = client.get_json("/v1/status")
+        if options.strict:
+            cluster = _strict_status(client, cluster)
     except ExitError as error:
         if error.code != NOT_APPLIED:
             raise
@@ -49,24 +51,40 @@ def status(options: Namespace) -> int:
     else:
         _print_status(cluster)
     for warning in cluster.get("warnings", ()):
-        print_safely(printable(f"pyraft: warning: {warning}"), sys.stderr)
+        print_wrapped(f"pyraft: warning: {warning}", sys.stderr)
     for member in cluster["members"]:
         for warning in member.get("warnings", ()):
-            print_safely(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
+            print_wrapped(f"pyraft: warning from {member['id']}: {warning}", sys.stderr)
     for reason in cluster.get("not_ready", ()):
-        print_safely(printable(f"pyraft: not ready: {reason}"), sys.stderr)
+        print_wrapped(f"pyraft: not ready: {reason}", sys.stderr)
+    if terminal_width() and not options.json:
+        print_wrapped(f"strict check: {_strict_verdict(client, cluster, options.strict)}")
+    return _status_code(cluster)
+
+
+def _status_code(cluster: dict[str, Any]) -> int:
     if (cluster.get("diverged") or cluster.get("changed_replay")) and cluster["leader"] is not None:
         return CORRUPT
     return SUCCESS if cluster["healthy"] and not cluster.get("not_ready") else NEGATIVE
 
 
-def _strict_status(client: ClusterClient) -> dict[str, Any]:
+def _strict_verdict(client: ClusterClient, cluster: dict[str, Any], is_checked: bool) -> str:
+    """Describe the result of ``--strict``, and run that check first unless ``is_checked``."""
+    try:
+        checked = cluster if is_checked else _strict_status(client, cluster)
+    except ExitError as error:  # A check that was not requested must not change the exit code.
+        return f"failed ({error})"
+    if _status_code(checked) == SUCCESS:
+        return "passed (every member is up, has caught up and reports no problem)"
+    return "failed" if is_checked else "failed (add --strict for the reasons)"
+
+
+def _strict_status(client: ClusterClient, cluster: dict[str, Any]) -> dict[str, Any]:
     """Return the status, with the reasons why a rollout must not continue in ``not_ready``.
 
     Under load, every member trails the leader's log at any one moment. Each must therefore reach a fixed index
     soon. That is the leader's last index, because a new leader does not know the commit index yet.
     """
-    cluster = client.get_json("/v1/status")
     deadline = time.monotonic() + _MAX_LAG_SECONDS
     leader = [member for member in cluster["members"] if member["id"] == cluster["leader"]]
     index = max((member.get("last_index", 0) for member in leader), default=0)
@@ -119,20 +137,15 @@ def _print_status(cluster: dict[str, Any]) -> None:
             _row(member, last_index, tolerance if member["id"] == cluster["leader"] else None)
             for member in cluster["members"]
         ],
+        terminal_width(),
     )
     # The field "wrong" lists the cluster's problems. Older servers report neither it nor a headline.
     problems = cluster.get("wrong", ())
     if problems or not cluster["healthy"] or any(member["answers"] is None for member in cluster["members"]):
-        print_out(
-            printable(
-                cluster.get(
-                    "headline",
-                    "the cluster is degraded" if cluster["healthy"] else "the cluster has no leader",
-                )
-            )
-        )
+        fallback = "the cluster is degraded" if cluster["healthy"] else "the cluster has no leader"
+        print_wrapped(cluster.get("headline", fallback))
     for text in problems:
-        print_out(f"- {printable(text)}")
+        print_wrapped(f"- {text}")
     if problems and tolerance is not None and cluster["leader"] is not None:
         print_out(
             f"failure tolerance: {tolerance or 'no'} more voter{'' if tolerance == 1 else 's'} may fail"

@@ -13,6 +13,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
+from textwrap import fill
 from types import TracebackType
 from typing import Any, BinaryIO, TextIO, cast
 
@@ -43,12 +44,38 @@ def print_streaming(line: str | dict[str, Any]) -> None:
     write(line if isinstance(line, str) else json.dumps(line), sys.stdout)
 
 
-def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table with aligned columns."""
+def terminal_width(stream: TextIO | None = None) -> int:
+    """Return the width of ``stream`` or of standard output, or 0 unless it is a terminal with a known size."""
+    stream = stream or sys.stdout
+    try:
+        return os.get_terminal_size(stream.fileno()).columns
+    except (OSError, AttributeError):  # An application may have replaced the stream with any writer.
+        return 0
+
+
+def print_wrapped(text: str, stream: TextIO | None = None) -> None:
+    """Print untrusted text as one line, or wrap it between words on a terminal."""
+    text = printable(text)
+    if width := terminal_width(stream):
+        text = fill(text, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    print_safely(text, stream or sys.stdout)
+
+
+def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], max_width: int = 0) -> None:
+    """Print a table with aligned columns.
+
+    With ``max_width``, the columns that do not fit continue in another table, which repeats the first column.
+    """
     table = [list(headers), *([_cell(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    while max_width and len(widths) > 2 and sum(widths) + 2 * (len(widths) - 1) > max_width:
+        widths.pop()
     for row in table:
-        print_out("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+        print_out("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=False)).rstrip())
+    if len(widths) < len(headers):
+        rest = [[row[0], *row[len(widths) :]] for row in table]
+        print_out("")
+        print_table(rest[0], rest[1:], max_width)
 
 
 def _cell(value: object) -> str:
