@@ -35,6 +35,7 @@ nav:
       - how-to/replicate-a-domain-model.md
       - how-to/keep-state-in-sqlite.md
       - how-to/embed-the-server.md
+      - how-to/move-to-server.md
       - how-to/deploy-a-new-release.md
       - how-to/test-with-the-simulator.md
       - how-to/migrate-from-go.md
