@@ -13,7 +13,7 @@ import pytest
 
 from pyraft.cli import main
 from pyraft.cli.main import _STATUS_COLUMNS
-from pyraft.cli.output import print_table, terminal_width
+from pyraft.cli.output import print_table, print_wrapped, terminal_width
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.ports import free_addresses
@@ -105,3 +105,12 @@ def test_long_addresses_move_to_another_table_and_are_never_cut(width, tables):
 
     assert len(lines) == 3 * tables - 1
     assert [cell for line in lines if line.startswith("n1") for cell in line.split()[1:]] == row[1:]
+
+
+def test_text_is_wrapped_only_on_the_stream_that_is_a_terminal(tmp_path):
+    text = "failed to reach db-1.example"
+    with (tmp_path / "log").open("w") as log:
+        _, lines = on_terminal(20, lambda: (print_wrapped(text), print_wrapped(text, log)))
+
+    assert lines == ["failed to reach", "  db-1.example"]
+    assert (tmp_path / "log").read_text() == f"{text}\n"
