@@ -215,7 +215,7 @@ class Internals:
         except TimeoutError:
             problem = f"it took longer than shutdown_grace={node.config.shutdown_grace:g}s"
             # A command that hangs is still an error of the shutdown.
-            is_abandoned = node.fsm.calling in (None, "snapshot")
+            is_abandoned = node.fsm.user_code.name in (None, "FSM.snapshot")
             raft.shutdown(0)  # The application's code has had its grace period.
         if problem is not None and raft.status().snapshot_index < node.fsm.applied_index:
             node.log.warning("stopping without a snapshot, so the next start replays the log: %s", problem)

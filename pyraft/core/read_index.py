@@ -33,6 +33,7 @@ from ..messages import ReadIndexRequest, ReadIndexResponse, Response
 from ..runtime.introspection import signature
 from ..runtime.threads import Inbox, Runtime
 from ..transport.base import IncomingRpc, OtherClusterError
+from .apply.events import READ_FUNCTION
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
@@ -442,7 +443,7 @@ class StateRead(RaftFuture[Any]):
         """
         super().__init__(runtime)
         self._call = bind_fsm(function, fsm)
-        self._runner = runner
+        self._user_code = runner.user_code
         self.function = getattr(function, "__qualname__", None) or repr(function)
         self.started_at: float | None = None
 
@@ -455,7 +456,7 @@ class StateRead(RaftFuture[Any]):
         """Call the function and complete with its result or exception. FSM thread only, between two commands."""
         if self.done():
             return False  # The read has already timed out.
-        self._runner.calling = "read"
+        self._user_code.enter(READ_FUNCTION)
         self.started_at = self._runtime.now()
         try:
             result = require_value(self._call())
@@ -465,7 +466,7 @@ class StateRead(RaftFuture[Any]):
                 error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
             )
         finally:
-            self._runner.calling = None
+            self._user_code.leave()
         return super().try_set_result(result)
 
 

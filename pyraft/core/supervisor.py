@@ -144,7 +144,7 @@ class Supervisor:
         stuck = None
         # A thread that is not in user code will exit on its own, so wait for it even after the grace period.
         if not self._fsm_task.join(max(deadline - runtime.now(), 0)) and (
-            context.fsm.calling is not None or not self._fsm_task.join(_INTERNAL_JOIN_TIMEOUT)
+            context.fsm.user_code.name is not None or not self._fsm_task.join(_INTERNAL_JOIN_TIMEOUT)
         ):
             stuck = _describe_stuck(self._fsm_task, context.fsm.current_call, grace)
             context.fsm.abandon()

@@ -35,7 +35,7 @@ from ..errors import (
 from ..fsm import on_digest_write
 from ..futures import IndexFuture, RaftFuture
 from ..log import Log, LogType
-from ..runtime.cpu_usage import timed_call
+from ..runtime.cpu_usage import UserCode
 from ..runtime.executor import DaemonExecutor
 from ..status import Divergence, RaftState, Verification
 from .app_rpc import OlderMemberError
@@ -371,7 +371,7 @@ class Verifier:
             expected.response.try_set_result({"unchecked": "its earlier digest() calls have not finished"})
             return
         try:
-            compute = timed_call("FSM.digest", self._capabilities.capture_digest)
+            compute = self._node.fsm.user_code.call("FSM.digest", self._capabilities.capture_digest)
             schema = self._capabilities.digest_schema()
             self._hashers.run_detached(partial(self._hash, expected, compute, schema))
         except BaseException as error:  # Includes SystemExit: user code must not end the FSM thread.
@@ -387,7 +387,7 @@ class Verifier:
 
         on_digest_write.set(on_write)
         try:
-            digest = timed_call("The result of FSM.digest", compute)
+            digest = UserCode().call("The result of FSM.digest", compute)
             self._streamed_bytes = pacer.size
             response: Message = {"digest": _encode_digest(digest), "schema": schema}
             if (inner := getattr(digest, "without_sessions", None)) is not None:

@@ -1,6 +1,6 @@
-"""Measure how late a timer fires, and what the process did meanwhile.
+"""Record the running user code, and measure how late a timer fires and what the process did meanwhile.
 
-These are real clocks, so only log lines may depend on them. The record of calls belongs to the whole process,
+The clocks are real, so only log lines may depend on them. The record of calls belongs to the whole process,
 as the GIL does: one server's state machine delays the other servers too.
 """
 
@@ -69,19 +69,46 @@ _running: set[Call] = set()
 _ended: deque[Call] = deque(maxlen=32)
 
 
-def timed_call(method: str, function: Callable[..., _T], *args: Any) -> _T:
-    """Return ``function(*args)``, and record the call so that a warning about a pause can name ``method``."""
-    if not in_thread_task():  # A simulated task must not read real clocks.
-        return function(*args)
-    thread = threading.current_thread()
-    call = Call(method, thread.name, time.monotonic(), None, thread.native_id, _own_cpu())
-    _running.add(call)
-    try:
-        return function(*args)
-    finally:
-        call.cpu_at_end, call.ended_at = _own_cpu(), time.monotonic()
-        _ended.append(call)  # First, so that a reader finds the call in at least one place.
-        _running.discard(call)
+class UserCode:
+    """The record of the user code that one thread is running. Only that thread changes it.
+
+    The thread's owner keeps the record, because other threads read it, and simulated tasks may share a real thread.
+
+    Attributes:
+        name: A description of the running code for messages, such as ``FSM.apply``, or None.
+    """
+
+    __slots__ = ("name",)
+
+    def __init__(self) -> None:
+        self.name: str | None = None
+
+    def enter(self, name: str) -> None:
+        """Record that ``name`` runs until ``leave`` is called. This reads no clock."""
+        self.name = name
+
+    def leave(self) -> None:
+        self.name = None
+
+    def call(self, name: str, function: Callable[..., _T], *args: Any) -> _T:
+        """Return ``function(*args)``, and time the call so that a warning about a pause can name it.
+
+        If the call is a step of an operation that was entered, the thread keeps the name of that operation.
+        """
+        outer, call = self.name, None
+        if in_thread_task():  # A simulated task must not read real clocks.
+            thread = threading.current_thread()
+            call = Call(name, thread.name, time.monotonic(), None, thread.native_id, _own_cpu())
+            _running.add(call)
+        self.name = outer or name
+        try:
+            return function(*args)
+        finally:
+            self.name = outer
+            if call is not None:
+                call.cpu_at_end, call.ended_at = _own_cpu(), time.monotonic()
+                _ended.append(call)  # First, so that a reader finds the call in at least one place.
+                _running.discard(call)
 
 
 @dataclass(frozen=True)

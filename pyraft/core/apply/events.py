@@ -16,6 +16,9 @@ from ...snapshots.base import SnapshotMeta
 
 Futures = Sequence["RaftFuture[Any] | None"]
 
+READ_FUNCTION = "a function passed to read()"
+"""The name of a read among the user code of the FSM thread."""
+
 
 class Committed(NamedTuple):
     logs: Sequence[Log]

@@ -32,14 +32,25 @@ from ...fsm import FSM, BatchingFSM, FSMSnapshot, capabilities_of
 from ...futures import RaftFuture
 from ...log import COMMAND, Log, LogType
 from ...metrics import Metrics
-from ...runtime.cpu_usage import timed_call
+from ...runtime.cpu_usage import UserCode
 from ...runtime.threads import Inbox, Runtime
 from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
 from .disk_fsm import DiskFsm, read_to_end
 from .errors import UnreadErrors, check_needs_no_sessions, fsm_failure, open_state, restore_failure
-from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
+from .events import (
+    READ_FUNCTION,
+    ApplyUpTo,
+    Capture,
+    CapturedState,
+    Committed,
+    IndexWaiters,
+    ReadAt,
+    Restore,
+    StopFsm,
+    Wake,
+)
 from .forwarded import ForwardedOutcomes
 from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, OutcomeHistory, exception_outcome
 from .pace import Pace
@@ -78,7 +89,7 @@ class FsmRunner:
         forwarded: The commands that this server has forwarded and whose outcomes are still open.
         outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
         replay: The comparison of those outcomes with the ones of earlier runs.
-        calling: The name of the user code that is running, for error messages, or None.
+        user_code: The user code that the thread is running.
         is_busy: Whether the thread is handling an event.
         is_interrupted: Whether a shutdown has stopped waiting for ``restore`` and ``persist``.
         stalled_at: The latest ``position`` at which the progress thread found this thread stuck.
@@ -135,7 +146,7 @@ class FsmRunner:
         self.unread_errors = UnreadErrors(server_id, self.metrics)
         self.forwarded = ForwardedOutcomes(runtime, self.unread_errors, fail)
         self._runtime = runtime
-        self.calling: str | None = None
+        self.user_code = UserCode()
         self.stopping = False
         self.is_interrupted = False
         self.stops_at_capture = False
@@ -197,7 +208,7 @@ class FsmRunner:
     @property
     def current_call(self) -> str:
         """A description of the user code that is running on the FSM thread, for error messages."""
-        return "a function passed to read()" if self.calling == "read" else f"FSM.{self.calling or 'apply'}"
+        return self.user_code.name or "FSM.apply"
 
     # -- called from other threads --
 
@@ -218,8 +229,8 @@ class FsmRunner:
 
     def describe_work(self) -> str:
         """Return the call and the entry that the thread is working on."""
-        call = f"in {self.current_call} " if self.calling else ""
-        if call and self._applying and self.calling != "read":
+        call = f"in {self.current_call} " if self.user_code.name else ""
+        if call and self._applying and self.user_code.name != READ_FUNCTION:
             return f"{call}at entry {max(self.applied_index + 1, self._started_index)}"
         return f"{call}after entry {self.applied_index}"
 
@@ -587,6 +598,7 @@ class FsmRunner:
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures, started_at: float) -> None:
         apply, encode = fsm.apply, self._encode_result
+        user_code = self.user_code
         last = logs[-1] if logs else None
         measured_index = self.applied_index
         pairs = zip(logs, futures, strict=True)
@@ -598,7 +610,7 @@ class FsmRunner:
                 return
             error = result = None
             if log.type is COMMAND:
-                self.calling = "apply"
+                user_code.name = "FSM.apply"  # enter() and leave() would cost two calls per command
                 try:
                     result = apply(log)
                 except Exception as raised:
@@ -611,13 +623,13 @@ class FsmRunner:
                     self._fail(fatal, log, future)
                 if encode is not None and error is None:  # before the caller can modify the result
                     self.outcomes.add(log.index, encode(log, result))
-                self.calling = None
+                user_code.name = None
             elif log.type is LogType.CONFIGURATION:
                 self._configuration_committed(log, future)
             elif log.type is LogType.BARRIER and log.data:
-                self.calling = "digest"
+                self.user_code.enter("FSM.digest")
                 self.on_marker(log)
-                self.calling = None
+                self.user_code.leave()
             if log is last or not log.index & 63:  # before the future resolves: the response reports the pace
                 now = self._runtime.measured()
                 self.pace.record(now - started_at, log.index - measured_index)
@@ -654,10 +666,10 @@ class FsmRunner:
                 if self._is_abandoned:  # another server may be using the directory by now
                     return
                 last = logs[end - 1]
-                self.calling = "commit"
+                self.user_code.enter("FSM.commit")
                 mark = self._fsm_log.checksum.encode_mark(LogPosition(last.term, last.index))
                 disk.commit(last.index, last.term, mark)
-                self.calling = None
+                self.user_code.leave()
                 self.pace.record(self._runtime.measured() - started_at, end - start)
             self._publish(logs, futures, start, end, results, errors)
             if disk is not None:
@@ -715,9 +727,9 @@ class FsmRunner:
             elif log.type is LogType.BARRIER and log.data:
                 if offset > start:
                     break  # a digest sees only what is committed
-                self.calling = "digest"
+                self.user_code.enter("FSM.digest")
                 self.on_marker(log)
-                self.calling = None
+                self.user_code.leave()
             results.append(None)
             offset += 1
         logs, futures, results = (), (), []  # see _apply_one_by_one
@@ -736,7 +748,7 @@ class FsmRunner:
         end, is_recorded = start + 1, False
         failed: list[tuple[int, Any]] = []
         if self._batching is None:
-            self.calling = "apply"
+            self.user_code.enter("FSM.apply")
             returned: Any = [None]
             try:
                 returned[0] = self._fsm.apply(logs[start])
@@ -767,13 +779,13 @@ class FsmRunner:
             errors[offset] = error
             if not is_recorded:
                 self.outcomes.add(logs[offset].index, exception_outcome(error))
-        self.calling = None
+        self.user_code.leave()
         logs, futures, results, failed = (), (), [], []  # see _apply_one_by_one
         returned = result = error = None
         return end
 
     def _call_apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> Any:
-        self.calling = "apply_batch"
+        self.user_code.enter("FSM.apply_batch")
         results: Any = logs  # a sentinel until apply_batch() returns
         try:
             results = fsm.apply_batch(logs)
@@ -826,9 +838,9 @@ class FsmRunner:
     def _store_configuration(self) -> None:
         store = self.capabilities.configuration_store
         if store is not None:
-            self.calling = "store_configuration"
+            self.user_code.enter("FSM.store_configuration")
             store.store_configuration(self._configuration_index, self._configuration)
-            self.calling = None
+            self.user_code.leave()
 
     # snapshots
 
@@ -847,10 +859,10 @@ class FsmRunner:
                 )
             )
             return
-        self.calling = "snapshot"
+        self.user_code.enter("FSM.snapshot")
         started_at = self._runtime.measured()
         try:
-            state = timed_call("FSM.snapshot", self._fsm.snapshot) if event.with_state else b""
+            state = self.user_code.call("FSM.snapshot", self._fsm.snapshot) if event.with_state else b""
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
                 f"FSM.snapshot failed at entry {self.applied_index} with {raised!r}. The server keeps "
@@ -860,7 +872,7 @@ class FsmRunner:
             event.callback(error)
             return
         finally:
-            self.calling = None
+            self.user_code.leave()
             if event.with_state:
                 self.metrics.capture_seconds.add(self._runtime.measured() - started_at)
         if not isinstance(state, FSMSnapshot | bytes):
@@ -892,7 +904,7 @@ class FsmRunner:
         with self._staging():
             if self._load(event, source):
                 self._install(meta)
-        self.calling = None
+        self.user_code.leave()
         if self.applied_index == meta.index:
             self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
             _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
@@ -902,11 +914,11 @@ class FsmRunner:
         is_on_disk = self.disk is not None
         source = stoppable(source, self._is_stopping)
         self.has_changed = True
-        self.calling = "restore"
+        self.user_code.enter("FSM.restore")
         try:
             with source:
                 check_needs_no_sessions(self.capabilities, source)
-                timed_call("FSM.restore", self._fsm.restore, source)
+                self.user_code.call("FSM.restore", self._fsm.restore, source)
                 if is_on_disk and not read_to_end(source):
                     open_state(event).close()  # the store verifies it now
         except NodeFailedError:
@@ -920,10 +932,10 @@ class FsmRunner:
     def _run_staged_restore(self, restore: StagedRestore) -> None:
         with self._staging():
             self.has_changed = True
-            self.calling = "restore"
+            self.user_code.enter("FSM.restore")
             started_at = self._runtime.measured()
-            error = restore.load(self.capabilities, self._is_stopping)
-            self.calling = None
+            error = restore.load(self.capabilities, self.user_code, self._is_stopping)
+            self.user_code.leave()
             self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
             restore.callback(error)
             match restore.wait():
@@ -943,15 +955,15 @@ class FsmRunner:
     def _roll_back(self, restore: StagedRestore) -> None:
         try:
             if self.disk is None:
-                self.calling = "restore"
-                restore.roll_back(self._fsm, self._is_stopping)
+                self.user_code.enter("FSM.restore")
+                restore.roll_back(self._fsm, self.user_code, self._is_stopping)
             else:
-                self.calling = "open"
+                self.user_code.enter("FSM.open")
                 self.disk.reopen(self.applied_index)
         except NodeFailedError as failure:
             restore.callback(failure)
             raise
-        self.calling = None
+        self.user_code.leave()
         restore.callback(None)
 
     def _install(self, meta: SnapshotMeta) -> None:
@@ -965,11 +977,11 @@ class FsmRunner:
         if disk is not None:
             if self._is_abandoned:
                 return
-            self.calling = "commit"
+            self.user_code.enter("FSM.commit")
             disk.commit(meta.index, meta.term, meta.lineage)
-            self.calling = "sync"
+            self.user_code.enter("FSM.sync")
             disk.sync()
-            self.calling = None
+            self.user_code.leave()
         self._restored_at = meta.index
         self._restored_term = meta.term
         self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
@@ -1005,7 +1017,7 @@ class FsmRunner:
         Raises:
             FSMFailedError: Always.
         """
-        failure = fsm_failure(self.calling, log, error)
+        failure = fsm_failure(self.current_call, log, error)
         failure.__cause__ = error  # The future's caller may look at it before it is raised.
         if future is not None:
             future.try_set_exception(failure)

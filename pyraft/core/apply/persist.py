@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from ...errors import RaftError, SnapshotFailedError, StorageError
 from ...fsm import FSMSnapshot
-from ...runtime.cpu_usage import timed_call
+from ...runtime.cpu_usage import UserCode
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ...transport.base import Transport
 
 if TYPE_CHECKING:
     from .events import CapturedState
+
+PERSIST = "FSMSnapshot.persist"
 
 _CHUNK_BYTES = 256 * 1024
 
@@ -30,6 +32,7 @@ def write_snapshot(
     transport: Transport,
     lineage: bytes,
     before_write: BeforeWrite = lambda size: None,
+    user_code: UserCode | None = None,
 ) -> SnapshotMeta:
     """Write ``captured`` to a new snapshot in ``store``, and return once it is durable.
 
@@ -37,13 +40,14 @@ def write_snapshot(
 
     Args:
         lineage: The log checksums up to the captured index. See ``SnapshotMeta``.
+        user_code: The record of the calling thread, if another thread watches it.
 
     Raises:
         SnapshotFailedError: If the FSM failed to write its state. No snapshot is stored.
         StorageError: If the disk failed. No snapshot is stored.
     """
     try:
-        return _write(store, captured, transport, lineage, before_write)
+        return _write(store, captured, transport, lineage, before_write, user_code)
     finally:
         release(captured)
 
@@ -54,6 +58,7 @@ def _write(
     transport: Transport,
     lineage: bytes,
     before_write: BeforeWrite,
+    user_code: UserCode | None,
 ) -> SnapshotMeta:
     try:
         sink = store.create(
@@ -64,7 +69,7 @@ def _write(
     except Exception as error:
         raise StorageError(f"the snapshot store failed to create a snapshot: {error}") from error
     try:
-        size = persist(captured.state, sink, before_write)
+        size = persist(captured.state, sink, before_write, user_code)
         sink.lineage = lineage
         sink.close()
     except BaseException as error:  # includes SystemExit: user code must not end this thread
@@ -150,7 +155,10 @@ def copy_all(source: BinaryIO, sink: SnapshotSink, size: int, check: Callable[[]
 
 
 def persist(
-    state: FSMSnapshot | bytes, sink: SnapshotSink, before_write: BeforeWrite = lambda size: None
+    state: FSMSnapshot | bytes,
+    sink: SnapshotSink,
+    before_write: BeforeWrite = lambda size: None,
+    user_code: UserCode | None = None,
 ) -> int:
     """Write ``state`` to ``sink`` and return the number of bytes. The caller closes or cancels the sink.
 
@@ -163,7 +171,7 @@ def persist(
     if isinstance(state, bytes):
         return counting.write(state)
     try:
-        timed_call("FSMSnapshot.persist", state.persist, counting)
+        (user_code or UserCode()).call(PERSIST, state.persist, counting)
     except Exception:
         if counting.error is None:
             raise

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 
 from ...errors import FSMFailedError, RaftError, SnapshotFailedError, UnsupportedProtocolError
 from ...fsm import FSM, Capabilities, FSMSnapshot, UpdateNeededError
-from ...runtime.cpu_usage import timed_call
+from ...runtime.cpu_usage import UserCode
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from .disk_fsm import read_to_end
@@ -75,9 +75,9 @@ class StagedRestore:
 
     # -- FSM thread --
 
-    def _capture_previous(self, fsm: FSM) -> None:
+    def _capture_previous(self, fsm: FSM, user_code: UserCode) -> None:
         try:
-            previous = timed_call("FSM.snapshot", fsm.snapshot)
+            previous = user_code.call("FSM.snapshot", fsm.snapshot)
             if isinstance(previous, FSMSnapshot | bytes):
                 self._previous = previous
             else:
@@ -85,19 +85,21 @@ class StagedRestore:
         except BaseException as raised:  # not fatal: a broken state may be the reason for the restore
             self._rollback_error = f"FSM.snapshot failed with {raised!r}"
 
-    def load(self, capabilities: Capabilities, is_stopping: Callable[[], bool]) -> SnapshotFailedError | None:
+    def load(
+        self, capabilities: Capabilities, user_code: UserCode, is_stopping: Callable[[], bool]
+    ) -> SnapshotFailedError | None:
         """Load the new state into the FSM, and return the error if that fails.
 
         A state in memory is captured first. A state on disk stays intact until the next commit.
         """
         rewriter, is_on_disk = capabilities.backup_rewriter, capabilities.disk is not None
         if not is_on_disk:
-            self._capture_previous(capabilities.fsm)
+            self._capture_previous(capabilities.fsm, user_code)
         try:
             with stoppable(self._staged.read_back(), is_stopping) as source:
                 if rewriter is None:
-                    timed_call("FSM.restore", capabilities.fsm.restore, source)
-                elif timed_call(
+                    user_code.call("FSM.restore", capabilities.fsm.restore, source)
+                elif user_code.call(
                     "FSM.restore",
                     rewriter.restore_partial if self._is_partial else rewriter.restore_backup,
                     source,
@@ -125,7 +127,7 @@ class StagedRestore:
         self._decided.wait()
         return self.decision
 
-    def roll_back(self, fsm: FSM, is_stopping: Callable[[], bool]) -> None:
+    def roll_back(self, fsm: FSM, user_code: UserCode, is_stopping: Callable[[], bool]) -> None:
         """Restore the previous state of ``fsm``, which may remain partial once ``is_stopping`` returns True.
 
         Raises:
@@ -136,7 +138,7 @@ class StagedRestore:
             if self._open_previous is None:
                 raise SnapshotFailedError(self._rollback_error or "failed to write the previous state")
             with stoppable(self._open_previous(), is_stopping) as source:
-                timed_call("FSM.restore", fsm.restore, source)
+                user_code.call("FSM.restore", fsm.restore, source)
         except BaseException as raised:
             if is_stopping():
                 return

@@ -6,7 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from ...futures import RaftFuture
+from ...runtime.cpu_usage import UserCode
 from ...runtime.threads import Runtime
+from .events import READ_FUNCTION
 
 _FREE_SECONDS = 0.00005
 """The duration of a pass below which a timer would cost more than it saves."""
@@ -17,7 +19,7 @@ _MAX_PAUSE_SECONDS = 0.5
 
 class _Runner(Protocol):
     applied_index: int
-    calling: str | None
+    user_code: UserCode
     stopping: bool
     retry_reads: Callable[[Sequence[RaftFuture[int]]], None]
 
@@ -62,11 +64,13 @@ class WaitingReads:
             self._due_at = now + self._pause(now)
         if now < self._due_at:
             return self._due_at
-        self._read_at, self._due_at, runner.calling = index, None, "read"
+        self._read_at, self._due_at = index, None
+        runner.user_code.enter(READ_FUNCTION)
         for attempt in list(self._attempts.values()):
             if not runner.stopping:
                 attempt()
-        runner.calling, self._passed_at = None, self._runtime.now()
+        runner.user_code.leave()
+        self._passed_at = self._runtime.now()
         self._pass_seconds = self._passed_at - now
         return None
 

@@ -55,7 +55,6 @@ class Checkpointer(Snapshotter):
         self._peers = PeerSnapshots(node, self._retention, self._wake)
         self._streams = PeerStreams(node, disk.directory, self._retention, self._wake)
         self._single_use: set[SnapshotFuture] = set()  # accessed from any thread
-        self._is_syncing = False
         self._step_at: float | None = (
             None  # when the next step of a compaction is due; set by the main thread
         )
@@ -68,14 +67,6 @@ class Checkpointer(Snapshotter):
         self._single_use.add(future)
         future.add_done_callback(lambda _: self._single_use.discard(future))
         self.request(future)
-
-    @property
-    def is_in_user_code(self) -> bool:
-        return self._is_syncing or super().is_in_user_code
-
-    @property
-    def current_call(self) -> str:
-        return "OnDiskFSM.sync" if self._is_syncing else super().current_call
 
     def opener(self, meta: SnapshotMeta) -> Callable[[], BinaryIO]:
         if meta.index > self._node.fsm.applied_index:  # it has just been received
@@ -186,7 +177,7 @@ class Checkpointer(Snapshotter):
         """
         node = self._node
         started_at = node.runtime.now()
-        self._is_syncing = True
+        self._user_code.enter("OnDiskFSM.sync")
         try:
             with self._disk.exclusive:
                 self._disk.sync()
@@ -194,7 +185,7 @@ class Checkpointer(Snapshotter):
             node.inbox.put(NodeFailed(error))
             raise
         finally:
-            self._is_syncing = False
+            self._user_code.leave()
         node.log.info("checkpoint taken index=%d took_s=%.3f", meta.index, node.runtime.now() - started_at)
         self._taken = max(self._taken, meta.index)
         self._publish(meta, finish)

@@ -26,10 +26,11 @@ from ...errors import (
 )
 from ...fsm import FSMSnapshot
 from ...futures import RaftFuture, SnapshotFuture
+from ...runtime.cpu_usage import UserCode
 from ...runtime.threads import Inbox
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..apply.events import CapturedState
-from ..apply.persist import persist, release, write_snapshot
+from ..apply.persist import PERSIST, persist, release, write_snapshot
 from ..rules.election import LogPosition
 from ..services import NodeServices
 from ..state.events import CompactionPending, RestoreFailed, SnapshotTaken
@@ -38,7 +39,7 @@ from .received import ReceivedSnapshots
 from .retention import LogRetention
 from .schedule import SnapshotSchedule
 from .startup import OTHER_MEMBERS, snapshot_position
-from .user_restore import UserRestoreRequest, UserRestoreWriter
+from .user_restore import RESTORE_READER, UserRestoreRequest, UserRestoreWriter
 
 if TYPE_CHECKING:
     from ..replication.snapshot_sender import SnapshotProvider
@@ -104,7 +105,7 @@ class Snapshotter:
         self.received = ReceivedSnapshots(store)
         self._taken = 0  # the index of the newest snapshot taken here
         self._stop_requested = False  # set by any thread
-        self._is_persisting = False  # whether user code is running, which may never return
+        self._user_code = UserCode()
         self._persist_steps = 0
         self._retention = LogRetention(node)
         self._recorded: SnapshotMeta | None = None  # the newest argument of record_taken()
@@ -117,6 +118,7 @@ class Snapshotter:
             wait=self._wait_for_result,
             is_stopping=lambda: self._stop_requested,
             persist=self._persist,
+            user_code=self._user_code,
         )
         self._restoring: RaftFuture[None] | None = None  # the active restore; its reader may never return
         self._aborted: RaftFuture[None] | None = None  # a restore that the leader has aborted
@@ -160,21 +162,17 @@ class Snapshotter:
     @property
     def is_in_user_code(self) -> bool:
         """Whether the thread is running user code, which may never return."""
-        return self._is_persisting or self._restore_writer.is_reading
+        return self._user_code.name is not None
 
     @property
     def current_call(self) -> str:
         """A description of the user code that runs while ``is_in_user_code`` is true, for error messages."""
-        return (
-            "FSMSnapshot.persist"
-            if self._is_persisting or self._restoring is None
-            else "the reader passed to Raft.restore"
-        )
+        return self._user_code.name or (PERSIST if self._restoring is None else RESTORE_READER)
 
     @property
     def persist_position(self) -> int | None:
         """A value that changes with each write of ``FSMSnapshot.persist``, or None if that is not running."""
-        return self._persist_steps if self._is_persisting else None
+        return self._persist_steps if self._user_code.name == PERSIST else None
 
     @property
     def _is_stuck(self) -> bool:
@@ -437,6 +435,7 @@ class Snapshotter:
                 self._node.transport,
                 self._node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index)),
                 self._before_write,
+                self._user_code,
             )
         self._node.problems.set_problem("snapshot", None)
         if store is not self._store:
@@ -459,13 +458,13 @@ class Snapshotter:
     @contextmanager
     def _persisting(self) -> Iterator[None]:
         self._persist_steps += 1
-        self._is_persisting = True
+        self._user_code.enter(PERSIST)
         fsm = self._node.fsm
         self._pacer = Pacer(self._node, lambda: not (self._stop_requested or fsm.stops_at_capture))
         try:
             yield
         finally:
-            self._is_persisting = False
+            self._user_code.leave()
 
     def _before_write(self, size: int) -> None:
         self._persist_steps += 1
@@ -475,7 +474,7 @@ class Snapshotter:
 
     def _persist(self, state: FSMSnapshot | bytes, sink: SnapshotSink) -> int:
         with self._persisting():
-            return persist(state, sink, self._before_write)
+            return persist(state, sink, self._before_write, self._user_code)
 
     def _finisher(
         self, meta: SnapshotMeta, opener: Callable[[], BinaryIO] | None = None

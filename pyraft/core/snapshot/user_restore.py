@@ -12,6 +12,7 @@ from ...configuration import Configuration
 from ...errors import EnqueueTimeoutError, RaftError, RaftShutdownError, SnapshotFailedError
 from ...fsm import FSMSnapshot
 from ...futures import RaftFuture
+from ...runtime.cpu_usage import UserCode
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..apply.persist import cancel, copy_all
 from ..apply.staged_restore import StagedRestore, StagedSnapshot
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 MAX_RESTORE_INDEX = 1 << 62
 """The highest index that a restored snapshot may have. It leaves enough indexes for the entries that follow."""
+RESTORE_READER = "the reader passed to Raft.restore"
+
 _POLL_SECONDS = 0.01
 
 
@@ -59,6 +62,7 @@ class UserRestoreWriter:
         wait: Callable[[], Any],
         is_stopping: Callable[[], bool],
         persist: Callable[[FSMSnapshot | bytes, SnapshotSink], int],
+        user_code: UserCode,
     ) -> None:
         """Initialize the writer.
 
@@ -68,6 +72,7 @@ class UserRestoreWriter:
                 server stops.
             is_stopping: Returns whether the server is stopping.
             persist: Writes a captured state to a sink, and returns its size.
+            user_code: The record of the snapshot thread.
         """
         self._node = node
         self._store = store
@@ -75,7 +80,7 @@ class UserRestoreWriter:
         self._wait = wait
         self._is_stopping = is_stopping
         self._persist = persist
-        self.is_reading = False  # whether the user's reader is running, which may never return
+        self._user_code = user_code
 
     def restore(self, event: UserRestoreRequest) -> None:
         """Restore the cluster from the requested snapshot.
@@ -86,7 +91,7 @@ class UserRestoreWriter:
         # Imported lazily to keep `import pyraft` fast.
         from ...snapshots.backup_file import opened, read_backup
 
-        self.is_reading = True
+        self._user_code.enter(RESTORE_READER)
         try:
             with event.open_database(lambda: self._raise_if_late(event)) as database:
                 if database is not None:
@@ -105,7 +110,7 @@ class UserRestoreWriter:
                     raise SnapshotFailedError(f"the backup's index {meta.index} is too large for a log index")
                 self._restore(event, meta, state)
         finally:
-            self.is_reading = False
+            self._user_code.leave()
 
     def _verify_backup(self, file: BinaryIO, future: RaftFuture[None]) -> None:
         """Verify the entire backup, if the file is seekable, before the restore starts to hold back commands."""
@@ -131,7 +136,7 @@ class UserRestoreWriter:
             sink.lineage = position.lineage
             # Flush here, so that the main thread, which finalizes the snapshot, is not blocked for long.
             sink.flush()
-            self.is_reading = False
+            self._user_code.leave()
             meta = SnapshotMeta(
                 sink.id,
                 position.index,

@@ -35,7 +35,7 @@ DURABLE_STEPS = Suite(
         (
             "on-disk-install-without-sync",
             "core/apply/fsm_runner.py",
-            '        self.calling = "sync"\n        disk.sync()\n',
+            '        self.user_code.enter("FSM.sync")\n        disk.sync()\n',
             "",
         ),
         (

@@ -55,7 +55,7 @@ ORDER = Suite(
         (
             "order-install-published-before-sync",
             "core/apply/fsm_runner.py",
-            '            self.calling = "sync"\n',
+            '            self.user_code.enter("FSM.sync")\n',
             "            disk.on_installed(meta)\n",
         ),
         (

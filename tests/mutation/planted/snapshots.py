@@ -94,8 +94,8 @@ SNAPSHOTS = Suite(
         (
             "main-thread-syncs-user-restore",
             "core/snapshot/user_restore.py",
-            "            sink.flush()\n            self.is_reading = False",
-            "            self.is_reading = False",
+            "            sink.flush()\n            self._user_code.leave()",
+            "            self._user_code.leave()",
         ),
         (
             "unreadable-backup-replaces-log",

@@ -15,7 +15,7 @@ MUTANTS = [
     Mutant(
         "applied-index-published-before-restore",
         "core/apply/fsm_runner.py",
-        '                timed_call("FSM.restore", self._fsm.restore, source)\n',
+        '                self.user_code.call("FSM.restore", self._fsm.restore, source)\n',
         "                self._set_position(event.meta)\n                self._fsm.restore(source)\n",
         "dissertation §6.4, step 4: a read at the applied index must see the state at that index",
     ),

@@ -45,7 +45,8 @@ MUTANTS = [
         "overtaken-restore-drops-the-next",
         "core/install_snapshot.py",
         "    node.fsm.restore(meta, node.snapshots.opener(meta))\n",
-        '    if node.fsm.calling != "restore":\n        node.fsm.restore(meta, node.snapshots.opener(meta))\n',
+        '    if node.fsm.user_code.name != "FSM.restore":\n'
+        "        node.fsm.restore(meta, node.snapshots.opener(meta))\n",
         "a restore that is in progress does not cover a snapshot that is installed later",
     ),
     Mutant(

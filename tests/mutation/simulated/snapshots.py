@@ -74,7 +74,7 @@ MUTANTS = [
     Mutant(
         "installed-snapshot-not-restored",
         "core/apply/fsm_runner.py",
-        '                timed_call("FSM.restore", self._fsm.restore, source)\n',
+        '                self.user_code.call("FSM.restore", self._fsm.restore, source)\n',
         "                source.read()\n",
         "Figure 13, step 8: the state machine is reset from the snapshot's contents",
     ),

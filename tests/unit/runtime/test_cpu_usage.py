@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from pyraft.runtime import ThreadSignal, ThreadTask, cpu_usage
-from pyraft.runtime.cpu_usage import Sampler, thread_cpu, timed_call
+from pyraft.runtime.cpu_usage import Sampler, UserCode, thread_cpu
 from tests.support.clusters import eventually
 
 
@@ -23,9 +23,9 @@ def test_exited_thread_has_no_clock():
 def test_sample_has_the_calls_threads_and_collections_of_its_wait():
     class Collecting(ThreadSignal):
         def wait(self, timeout=None):
-            ThreadTask("during", lambda: timed_call("during", gc.collect)).join()
+            ThreadTask("during", lambda: UserCode().call("during", gc.collect)).join()
 
-    ThreadTask("before", lambda: timed_call("before", int)).join()
+    ThreadTask("before", lambda: UserCode().call("before", int)).join()
     sample = Sampler().wait(Collecting(), 0)
 
     assert {call.method for call in sample.calls} & {"before", "during"} == {"during"}

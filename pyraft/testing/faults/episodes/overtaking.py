@@ -53,7 +53,7 @@ def overtaking(stage: Stage, leader: SimServer, rng: Random) -> None:
         if rng.random() < 0.3:
             stalls.suspend("^net-.*-snapshot-", lambda: slow.disk.closing)
         elif number == restore_at:
-            stalls.suspend("-fsm$", lambda: slow.raft._node.context.fsm.calling == "restore")
+            stalls.suspend("-fsm$", lambda: slow.raft._node.context.fsm.user_code.name == "FSM.restore")
         else:
             stage.wait(lambda: _snapshot_index(slow) >= index, 2 * _STEP_SECONDS)  # noqa: B023
         if rng.random() < 0.1:
