@@ -438,7 +438,7 @@ def _apply_all(
     is_comparable = True
     if directory is not None:
         record = RecordFile(directory)
-        runner.replay = ReplayCheck(config.local_id, log, runner.outcomes, record, is_read_only=True)
+        runner.replay = ReplayCheck(config.local_id, log, runner.applied.outcomes, record, is_read_only=True)
         with disk_errors(f"cannot read the recorded outcomes in {directory}"):
             is_comparable = bool(runner.replay.end) or not record.read()
     try:

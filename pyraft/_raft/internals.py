@@ -126,7 +126,7 @@ class Internals:
     @property
     def has_state(self) -> bool:
         """Whether the state machine has applied a command or restored a snapshot."""
-        return self._context.fsm.has_changed
+        return self._context.fsm.applied.has_changed
 
     @property
     def entry_seconds(self) -> float:
@@ -206,7 +206,9 @@ class Internals:
         if raft.leader_id is not None:
             with suppress(RaftError, TimeoutError):
                 raft.read_index(catch_up_seconds).result(2 * catch_up_seconds)
-        is_useful = node.fsm.has_changed and not node.fsm.replay.forbids_snapshot(node.fsm.applied_index)
+        is_useful = node.fsm.applied.has_changed and not node.fsm.replay.forbids_snapshot(
+            node.fsm.applied.index
+        )
         if raft.state is RaftState.SHUTDOWN or not is_useful:
             return False
         node.fsm.stops_at_capture = True
@@ -217,7 +219,7 @@ class Internals:
             # A command that hangs is still an error of the shutdown.
             is_abandoned = node.fsm.user_code.name in (None, "FSM.snapshot")
             raft.shutdown(0)  # The application's code has had its grace period.
-        if problem is not None and raft.status().snapshot_index < node.fsm.applied_index:
+        if problem is not None and raft.status().snapshot_index < node.fsm.applied.index:
             node.log.warning("stopping without a snapshot, so the next start replays the log: %s", problem)
         return is_abandoned
 

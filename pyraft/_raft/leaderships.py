@@ -109,12 +109,12 @@ class Leaderships:
         if current is None or current.term <= self._yielded_term:
             return None
         # An idle FSM thread would never remove a call for an index that it has applied already.
-        if current.term != self._watched_term and fsm.applied_index < current.first_index:
+        if current.term != self._watched_term and fsm.applied.index < current.first_index:
             withdraw = fsm.call_when_applied(current.first_index, self._waiters.notify)
             current.ended.add_waker(withdraw)
             self._watched_term = current.term
         # Check ``alive`` last. Once the term has ended, the entry at that index may be another leader's.
-        return current if fsm.applied_index >= current.first_index and current.alive else None
+        return current if fsm.applied.index >= current.first_index and current.alive else None
 
     def _take(self) -> Leadership | None:
         ready = self._find_ready()

@@ -88,13 +88,13 @@ def when_applied(node: Node, index: int, timeout: float | None) -> RaftFuture[No
     if not isinstance(index, int):
         raise ConfigError(f"index must be an integer, such as the index of a future, got {index!r:.80}")
     deadline = context.runtime.deadline(timeout)
-    if fsm.applied_index >= index:
+    if fsm.applied.index >= index:
         return ImmediateFuture(context.runtime, None)
     future: RaftFuture[None] = RaftFuture(context.runtime)
 
     def timed_out() -> TimeoutError:
         return TimeoutError(
-            f"{node.id} did not apply index {index} in time (applied index: {fsm.applied_index})"
+            f"{node.id} did not apply index {index} in time (applied index: {fsm.applied.index})"
         )
 
     future.add_waker(fsm.call_when_applied(index, partial(context.notifier.resolve_now, future)))

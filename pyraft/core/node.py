@@ -182,7 +182,7 @@ class Node:
             spawn=lambda name, run: self._threads.spawn(name, run),
         )
         if replayed is not None:
-            self.context.fsm.outcomes = replayed
+            self.context.fsm.applied.adopt_outcomes(replayed)
         self.context.outcome_check.load()
         if config.restore_committed_logs:
             self._restore_committed()
@@ -277,7 +277,7 @@ class Node:
         context.problems.is_joining = context.is_joining
         context.problems.warn_if_outgrown()
         fsm_warning = problems.register_fsm(
-            self._fsm, self, is_restored=context.fsm.has_changed or context.fsm.disk is not None
+            self._fsm, self, is_restored=context.fsm.applied.has_changed or context.fsm.disk is not None
         )
         for text in context.fsm.replay.problems():
             context.log.warning("before this start, %s", text)
@@ -530,7 +530,7 @@ class Node:
 
     def _finish(self, problem: RaftError | None) -> None:
         self._mark_in_use(None)
-        problems.unregister_fsm(self._fsm, self, self.context.fsm.has_changed)
+        problems.unregister_fsm(self._fsm, self, self.context.fsm.applied.has_changed)
         try:
             self._on_stopped()
         except Exception:

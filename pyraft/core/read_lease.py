@@ -35,7 +35,7 @@ def lease_read_index(node: NodeContext) -> int | None:
     # validate the stale index.
     was_readable = leadership.is_readable
     commit = leadership.commit_index
-    if node.fsm.applied_index < commit or not has_lease(node, leadership):
+    if node.fsm.applied.index < commit or not has_lease(node, leadership):
         return None
     # Check these last: a user restore may have started meanwhile, or the FSM may still hold the state of an
     # aborted one.

@@ -566,7 +566,7 @@ def apply_committed(node: NodeContext, before: int) -> None:
         return
     node.passed_to_fsm = commit
     logs = state.log.recent(before + 1, commit)
-    if logs is None or not state.log.is_in_memory(node.fsm.applied_index + 1):
+    if logs is None or not state.log.is_in_memory(node.fsm.applied.index + 1):
         # The FSM is far behind. It reads the entries from the log later, so that its backlog uses no memory.
         node.fsm.committed_up_to(commit)
     else:

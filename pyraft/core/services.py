@@ -86,7 +86,7 @@ class NodeServices:
         # A follower's uncommitted entries wait only for the leader.
         last = state.log.last.index if state.role is RaftState.LEADER else state.commit_index
         is_writing = self.metrics.log_write_began_at is not None
-        return self.fsm.applied_index < last or is_writing or any(count() for count in self.command_queues)
+        return self.fsm.applied.index < last or is_writing or any(count() for count in self.command_queues)
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         """Send ``request`` to ``peer`` in this cluster, and wait up to ``timeout`` seconds for the response.

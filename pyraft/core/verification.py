@@ -344,7 +344,7 @@ class Verifier:
             return {"unchecked": "it restarted during the verification"}
         fsm.wait_applied(index, max(deadline - self._runtime.now(), 0.0))
         applied = (
-            fsm.applied_index
+            fsm.applied.index
         )  # Read this first: the FSM thread sets it after it has handled the marker.
         if not expected.reached.done():
             if applied >= index:

@@ -52,7 +52,7 @@ def test_fix_H1_empty_log_after_a_snapshot_does_not_trigger_another(applied, due
     """In hashicorp/raft 1.7.3, ``shouldSnapshot`` underflows if the log is empty after a snapshot."""
     node = server("")
     node.state.log.snapshot = LogPosition(1, 100)
-    node.fsm.applied_index = applied
+    node.fsm.applied.index = applied
 
     assert SnapshotSchedule(node, DiscardSnapshotStore(), None).is_due(newest=100) is due
 

@@ -96,9 +96,9 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         except RaftError as error:
             action = "restore the snapshot" if disk_state(fsm) is None else "open the state on disk"
             return _not_loaded(fsm, action, error)
-        if runner.applied_index:
+        if runner.applied.index:
             action = "restored the snapshot" if runner.disk is None else "opened a copy of the state on disk"
-            report.checked.append(f"{action} at entry {runner.applied_index}")
+            report.checked.append(f"{action} at entry {runner.applied.index}")
         loaded = dispatch.differences(fsm)
         versions = dispatch.class_versions(fsm) if loaded else None
         _replay(state, runner, report)
@@ -106,7 +106,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         has_migrated = versions is not None and versions != dispatch.class_versions(fsm)
         report.add(loaded if has_migrated else [])
         report.add(dispatch.differences(fsm))
-        if strict and runner.applied_index >= state.end.index:
+        if strict and runner.applied.index >= state.end.index:
             _report_coverage(fsm, report)
             _try_migration(fsm, report)
     return report
@@ -242,7 +242,7 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
     runner = FsmRunner.for_replay(runtime, id, fsm, entries, start, disk)
     record = RecordFile(str(store.directory))
     runner.replay = ReplayCheck(
-        id, entries, runner.outcomes, record, is_on_disk=disk is not None, is_read_only=True
+        id, entries, runner.applied.outcomes, record, is_on_disk=disk is not None, is_read_only=True
     )
     return runner
 
@@ -266,7 +266,7 @@ def _cannot_copy(source: Path, error: OSError) -> ExitError:
 
 def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None:
     """Apply the rest of the log, including the entries that the server did not know to be committed."""
-    first, last, reported = runner.applied_index + 1, state.end.index, runner.replay.changed
+    first, last, reported = runner.applied.index + 1, state.end.index, runner.replay.changed
     for entry in read_entries(state.store, first, last):
         try:
             runner.apply_up_to(entry.index)  # A batch would hide the entry at which a state on disk fails.
@@ -277,7 +277,7 @@ def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None
     report.checked.append(
         f"replayed {report.replayed_commands} command{'s' * (report.replayed_commands != 1)}"
     )
-    compared = min(runner.replay.end, runner.applied_index)
+    compared = min(runner.replay.end, runner.applied.index)
     runner.replay.skip_to(
         last
     )  # If the replay has stopped, this publishes the differences before that entry.

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from ...config import Config
-from ...configuration import Configuration, decode_configuration
+from ...configuration import decode_configuration
 from ...errors import (
     REJOIN,
     CorruptStoreError,
@@ -37,6 +37,7 @@ from ...runtime.threads import Inbox, Runtime
 from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
+from .applied import AppliedState
 from .disk_fsm import DiskFsm, read_to_end
 from .errors import UnreadErrors, check_needs_no_sessions, fsm_failure, open_state, restore_failure
 from .events import (
@@ -52,7 +53,7 @@ from .events import (
     Wake,
 )
 from .forwarded import ForwardedOutcomes
-from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, OutcomeHistory, exception_outcome
+from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, exception_outcome
 from .pace import Pace
 from .replay import RecordFile, ReplayCheck
 from .staged_restore import RestoreDecision, StagedRestore
@@ -78,17 +79,15 @@ class FsmRunner:
     """The runner that applies committed entries to the FSM.
 
     Attributes:
-        applied_index: The index of the last entry reflected in the FSM. Any thread may read it.
+        applied: The position in the log that the FSM reflects.
         pace: The time that entries take.
         apply_pace: The same without the commit of an on-disk state, which takes as long for a small batch as for
             a large one.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
-        has_changed: Whether the FSM has applied a command or restored a snapshot.
         unread_errors: The record of exceptions that commands raised.
         forwarded: The commands that this server has forwarded and whose outcomes are still open.
-        outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
-        replay: The comparison of those outcomes with the ones of earlier runs.
+        replay: The comparison of the commands' outcomes with those of earlier runs.
         user_code: The user code that the thread is running.
         is_busy: Whether the thread is handling an event.
         is_interrupted: Whether a shutdown has stopped waiting for ``restore`` and ``persist``.
@@ -128,16 +127,8 @@ class FsmRunner:
             record: The file that keeps the outcomes between runs.
             max_batch: The maximum number of commands in one call of ``apply_batch``.
         """
-        self.applied_index = 0
-        self._applied_term = 0
         self.pace = Pace(runtime.measured)
         self.apply_pace = self.pace if disk is None else Pace(runtime.measured)
-        self._configuration, self._configuration_index = Configuration(), 0  # as of applied_index
-        if restored is not None:
-            self._set_position(restored)
-        self._restored_at = self.applied_index  # the index of the latest restored snapshot
-        self._restored_term = self._applied_term
-        self.has_changed = restored is not None
         self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
         self.waiting_reads: WaitingReads | None = None
         self.on_marker: Callable[[Log], None] = lambda log: None
@@ -171,12 +162,9 @@ class FsmRunner:
         self._batching = self.capabilities.batching
         self._max_batch = max_batch
         self._encode_result = self.capabilities.encode_result
-        self.outcomes = OutcomeHistory(
-            TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS,
-            self.applied_index,
-            replays_up_to=0 if disk else log.last.index,
-        )
-        self.replay = ReplayCheck(server_id, log, self.outcomes, record, is_on_disk=disk is not None)
+        scheme = TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS
+        self.applied = AppliedState(restored, scheme, replays_up_to=0 if disk else log.last.index)
+        self.replay = ReplayCheck(server_id, log, self.applied.outcomes, record, is_on_disk=disk is not None)
         self._applying: Sequence[Log] = ()
         self._fsm_log = log
         self._on_progress = on_progress
@@ -215,7 +203,7 @@ class FsmRunner:
     @property
     def position(self) -> tuple[int, int, int]:
         """A value that changes whenever the thread makes progress."""
-        return self.applied_index, self._started_index, self._steps
+        return self.applied.index, self._started_index, self._steps
 
     @property
     def is_stalled(self) -> bool:
@@ -225,14 +213,14 @@ class FsmRunner:
     def batch_end(self) -> int:
         """The last index of the batch that is being applied, but at least the first unapplied index."""
         logs = self._applying
-        return max(logs[-1].index if logs else 0, self.applied_index + 1)
+        return max(logs[-1].index if logs else 0, self.applied.index + 1)
 
     def describe_work(self) -> str:
         """Return the call and the entry that the thread is working on."""
         call = f"in {self.current_call} " if self.user_code.name else ""
         if call and self._applying and self.user_code.name != READ_FUNCTION:
-            return f"{call}at entry {max(self.applied_index + 1, self._started_index)}"
-        return f"{call}after entry {self.applied_index}"
+            return f"{call}at entry {max(self.applied.index + 1, self._started_index)}"
+        return f"{call}after entry {self.applied.index}"
 
     def committed(self, logs: Sequence[Log], futures: Futures | None = None) -> None:
         """Queue ``logs`` to be applied, and their futures, if any, to be resolved."""
@@ -264,9 +252,9 @@ class FsmRunner:
         # The order matters: a restore is announced before it changes the applied index, and a staged restore
         # records its index before it counts as finished.
         return (
-            index <= self.applied_index
+            index <= self.applied.index
             and not self.has_staged_restore
-            and max(self._restored_at, self._fsm_log.snapshot.index) <= index
+            and max(self.applied.restored_index, self._fsm_log.snapshot.index) <= index
             and not self.stopping
         )
 
@@ -280,7 +268,7 @@ class FsmRunner:
         """
         waiters = self._join_waiters(index)
         try:
-            return waiters.wait_until(lambda: self.applied_index >= index or self.stopping, timeout)
+            return waiters.wait_until(lambda: self.applied.index >= index or self.stopping, timeout)
         finally:
             self._leave_waiters(index, waiters)
 
@@ -290,7 +278,7 @@ class FsmRunner:
         It runs on this thread or on the FSM thread, and must not block.
         """
         waiters = self._join_waiters(index)
-        signal = _Callback(lambda: call() if self.applied_index >= index else None)
+        signal = _Callback(lambda: call() if self.applied.index >= index else None)
         waiters.signals.append(signal)
         signal.set()
 
@@ -337,7 +325,7 @@ class FsmRunner:
             try:
                 if isinstance(position, RaftError):
                     raise position
-                self.replay.accept(self.outcomes)
+                self.replay.accept(self.applied.outcomes)
                 future.try_set_result(None)
             except RaftError as error:
                 future.try_set_exception(error)
@@ -408,15 +396,15 @@ class FsmRunner:
                     return
                 if self.forwarded.placements and not self.stopping:
                     self.forwarded.settle(
-                        LogPosition(self._applied_term, self.applied_index),
-                        LogPosition(self._restored_term, self._restored_at),
+                        LogPosition(self.applied.term, self.applied.index),
+                        LogPosition(self.applied.restored_term, self.applied.restored_index),
                     )
                 if self._reads:
                     self._finish_reads()
                 self._on_progress()
                 if self._awaited:
                     self._wake_reached()
-                wake_at = self.waiting_reads.poll(self._restored_at) if self.waiting_reads else None
+                wake_at = self.waiting_reads.poll(self.applied.restored_index) if self.waiting_reads else None
                 # Drop the reference to the event's futures. An unretrieved exception is reported only when
                 # its future is collected, and the next event may be hours away.
                 del event
@@ -438,7 +426,7 @@ class FsmRunner:
         GIL.
         """
         for index in list(self._awaited):
-            if index <= self.applied_index:
+            if index <= self.applied.index:
                 self._wake(index)
 
     def _wake(self, index: int) -> None:
@@ -450,7 +438,7 @@ class FsmRunner:
 
     def _finish_reads(self) -> None:
         """Complete the reads whose index is applied, unless a restore is pending."""
-        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied_index:
+        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:
             # Callers read the FSM on their own threads and could see the restored state, which may never be
             # committed.
             return
@@ -458,12 +446,12 @@ class FsmRunner:
         # stuck.
         still_waiting = []
         for read in self._reads:
-            if read.target < self._restored_at:
+            if read.target < self.applied.restored_index:
                 # A restore has moved the state past the confirmed read index. If it was a user restore, the
                 # state may not be committed yet, so get a new read index from the leader.
                 self.retry_reads(read.futures)
                 continue
-            if read.target > self.applied_index:
+            if read.target > self.applied.index:
                 still_waiting.append(read)
                 continue
             for future in read.futures:
@@ -489,18 +477,18 @@ class FsmRunner:
     def _on_committed(self, batch: Committed) -> None:
         self._batch = batch
         first = batch.logs[0].index
-        if first != self.applied_index + 1 and not self._reach(first, batch.logs[-1].index):
+        if first != self.applied.index + 1 and not self._reach(first, batch.logs[-1].index):
             self._finish_replaced(batch)
             self._batch = None
         elif not self.stopping:
             self._apply(batch.logs, batch.futures)
-            if self.applied_index >= batch.logs[-1].index:
+            if self.applied.index >= batch.logs[-1].index:
                 self._batch = None
         del batch  # see _apply_one_by_one
 
     def _reach(self, first: int, last: int) -> bool:
         """Apply the entries before a batch, and return False if a snapshot supersedes the batch."""
-        if last <= self._restored_at:
+        if last <= self.applied.restored_index:
             return False
         self.apply_up_to(first - 1)
         return not self._waits_for_snapshot(first)
@@ -530,14 +518,14 @@ class FsmRunner:
         Raises:
             NodeFailedError: If the FSM failed with a fatal error or the log cannot be read.
         """
-        while self.applied_index < last and not self.stopping:
+        while self.applied.index < last and not self.stopping:
             try:
-                logs = self._fsm_log.read(self.applied_index + 1, last, self._runtime.limits.fsm_read_bytes)
+                logs = self._fsm_log.read(self.applied.index + 1, last, self._runtime.limits.fsm_read_bytes)
             except LogNotFoundError as error:
-                if self._waits_for_snapshot(self.applied_index + 2):
+                if self._waits_for_snapshot(self.applied.index + 2):
                     return
                 raise CorruptStoreError(
-                    f"committed entry {self.applied_index + 1} is missing from the log. {REJOIN}"
+                    f"committed entry {self.applied.index + 1} is missing from the log. {REJOIN}"
                 ) from error
             self._apply(logs, None)
             self._wake_reached()
@@ -548,13 +536,13 @@ class FsmRunner:
         The snapshot's position is published before the entries are deleted, so a reader that finds an entry
         missing always sees the snapshot here.
         """
-        applied = self.applied_index
+        applied = self.applied.index
         return next_index > applied + 1 and self._fsm_log.snapshot.index > applied
 
     def _apply(self, logs: Sequence[Log], futures: Futures | None) -> None:
         if futures is None:
             futures = (None,) * len(logs)
-        before = self.applied_index
+        before = self.applied.index
         if logs[0].index != before + 1:
             logs, futures = self._skip_applied(logs, futures)
         if self.check_extensions is not None:
@@ -564,43 +552,43 @@ class FsmRunner:
         if self.forwarded.placements and logs:
             futures = self.forwarded.add_futures(logs, futures)
         self._applying = logs
-        if not self.has_changed:
-            self.has_changed = any(log.type is COMMAND for log in logs)
+        if not self.applied.has_changed and any(log.type is COMMAND for log in logs):
+            self.applied.mark_changed()
         started_at = self._runtime.measured()
         if self.disk is None and self._batching is None:
             self._apply_one_by_one(self._fsm, logs, futures, started_at)
         else:
             self._apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
-        if 0 < self.applied_index - before < len(self._applying):  # a shutdown has interrupted the batch
-            self._record_outcomes(self._applying[self.applied_index - before - 1])
+        if 0 < self.applied.index - before < len(self._applying):  # a shutdown has interrupted the batch
+            self._record_outcomes(self._applying[self.applied.index - before - 1])
         self._applying = ()
-        self.outcomes.advance(self.applied_index)
-        self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
+        self.applied.outcomes.advance(self.applied.index)
+        self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied.index)
 
     def _skip_applied(self, logs: Sequence[Log], futures: Futures) -> tuple[Sequence[Log], Futures]:
         """Return the part of a batch that follows the applied index, or raise ``CorruptStoreError`` for a gap."""
-        if logs[0].index <= self.applied_index:  # an earlier committed_up_to() already covered these
-            skip = self.applied_index + 1 - logs[0].index
+        if logs[0].index <= self.applied.index:  # an earlier committed_up_to() already covered these
+            skip = self.applied.index + 1 - logs[0].index
             self._dispose(Committed(logs[:skip], futures[:skip]))  # never leave a future unresolved
             logs, futures = logs[skip:], futures[skip:]
-        if logs and logs[0].index != self.applied_index + 1:
+        if logs and logs[0].index != self.applied.index + 1:
             raise CorruptStoreError(
                 f"the log has a gap: entry {logs[0].index} would be applied after entry "
-                f"{self.applied_index}. Keep the data directory and report a bug"
+                f"{self.applied.index}. Keep the data directory and report a bug"
             )
         return logs, futures
 
     def _record_outcomes(self, last: Log) -> None:
         """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
         if not self._is_abandoned:  # another server may be using the directory by now
-            self.replay.applied(self.outcomes, self._applying, last)
+            self.replay.applied(self.applied.outcomes, self._applying, last)
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures, started_at: float) -> None:
         apply, encode = fsm.apply, self._encode_result
         user_code = self.user_code
         last = logs[-1] if logs else None
-        measured_index = self.applied_index
+        measured_index = self.applied.index
         pairs = zip(logs, futures, strict=True)
         # An exception's traceback references this frame and its callers' frames, and would keep the entire
         # batch alive through their locals.
@@ -618,11 +606,11 @@ class FsmRunner:
                     cause = self._fatal_cause(raised)
                     if cause is not None:
                         self._fail(cause, log, future)
-                    self.outcomes.add(log.index, exception_outcome(raised))
+                    self.applied.outcomes.add(log.index, exception_outcome(raised))
                 except BaseException as fatal:
                     self._fail(fatal, log, future)
                 if encode is not None and error is None:  # before the caller can modify the result
-                    self.outcomes.add(log.index, encode(log, result))
+                    self.applied.outcomes.add(log.index, encode(log, result))
                 user_code.name = None
             elif log.type is LogType.CONFIGURATION:
                 self._configuration_committed(log, future)
@@ -636,8 +624,8 @@ class FsmRunner:
                 started_at, measured_index = now, log.index
                 if log is last:
                     self._record_outcomes(log)
-            self._applied_term = log.term
-            self.applied_index = log.index
+            self.applied.term = log.term
+            self.applied.index = log.index
             if not log.index & 63:  # report progress every 64 entries, so that a long batch frees capacity
                 self._on_progress()
             if log.index in self._awaited:
@@ -688,8 +676,7 @@ class FsmRunner:
     ) -> None:
         """Count the entries at the offsets from ``start`` to before ``end`` as applied, and resolve their futures."""
         self._record_outcomes(logs[end - 1])
-        self._applied_term = logs[end - 1].term
-        self.applied_index = logs[end - 1].index
+        self.applied.advance(logs[end - 1])
         for offset in range(start, end):
             future = futures[offset]
             if errors and offset in errors:
@@ -755,7 +742,7 @@ class FsmRunner:
             except BaseException as raised:
                 failed.append((start, raised))
             if self._encode_result is not None and not failed:
-                self.outcomes.add(logs[start].index, self._encode_result(logs[start], returned[0]))
+                self.applied.outcomes.add(logs[start].index, self._encode_result(logs[start], returned[0]))
         else:
             needs_commit_before = self.capabilities.needs_commit_before
             limit = min(len(logs), start + self._max_batch)
@@ -778,7 +765,7 @@ class FsmRunner:
                 self._fail(cause, logs[offset], futures[offset])
             errors[offset] = error
             if not is_recorded:
-                self.outcomes.add(logs[offset].index, exception_outcome(error))
+                self.applied.outcomes.add(logs[offset].index, exception_outcome(error))
         self.user_code.leave()
         logs, futures, results, failed = (), (), [], []  # see _apply_one_by_one
         returned = result = error = None
@@ -817,7 +804,7 @@ class FsmRunner:
             encoded: Sequence[bytes] = list(map(self._outcome, logs, results))
         else:
             encoded = encode_batch(logs, results, self._outcome)
-        self.outcomes.add_batch(logs[0].index, encoded)
+        self.applied.outcomes.add_batch(logs[0].index, encoded)
         return True
 
     def _outcome(self, log: Log, result: Any) -> Any:
@@ -829,7 +816,7 @@ class FsmRunner:
     # configurations
 
     def _configuration_committed(self, log: Log, future: RaftFuture[Any] | None) -> None:
-        self._configuration, self._configuration_index = decode_configuration(log.data), log.index
+        self.applied.set_configuration(decode_configuration(log.data), log.index)
         try:
             self._store_configuration()
         except BaseException as raised:
@@ -839,19 +826,13 @@ class FsmRunner:
         store = self.capabilities.configuration_store
         if store is not None:
             self.user_code.enter("FSM.store_configuration")
-            store.store_configuration(self._configuration_index, self._configuration)
+            store.store_configuration(self.applied.configuration_index, self.applied.configuration)
             self.user_code.leave()
 
     # snapshots
 
-    def _set_position(self, meta: SnapshotMeta) -> None:
-        """Record that the FSM now has the state of the snapshot ``meta``."""
-        self._configuration, self._configuration_index = meta.configuration, meta.configuration_index
-        self._applied_term = meta.term
-        self.applied_index = meta.index
-
     def _capture(self, event: Capture) -> None:
-        if self.applied_index <= event.newer_than:
+        if self.applied.index <= event.newer_than:
             event.callback(
                 NothingNewToSnapshotError(
                     "nothing new to snapshot: no entries were applied since the snapshot at entry "
@@ -865,7 +846,7 @@ class FsmRunner:
             state = self.user_code.call("FSM.snapshot", self._fsm.snapshot) if event.with_state else b""
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
-                f"FSM.snapshot failed at entry {self.applied_index} with {raised!r}. The server keeps "
+                f"FSM.snapshot failed at entry {self.applied.index} with {raised!r}. The server keeps "
                 "running, but its log grows until a snapshot succeeds. Fix the FSM"
             )
             error.__cause__ = raised
@@ -884,13 +865,17 @@ class FsmRunner:
             return
         event.callback(
             CapturedState(
-                state, self.applied_index, self._applied_term, self._configuration, self._configuration_index
+                state,
+                self.applied.index,
+                self.applied.term,
+                self.applied.configuration,
+                self.applied.configuration_index,
             )
         )
 
     def _restore(self, event: Restore) -> None:
         meta = event.meta
-        if meta.index <= self.applied_index or meta.index < self._fsm_log.snapshot.index:
+        if meta.index <= self.applied.index or meta.index < self._fsm_log.snapshot.index:
             # The snapshot is obsolete: the FSM is past it, or a newer one is queued and may have displaced
             # it.
             return
@@ -905,7 +890,7 @@ class FsmRunner:
             if self._load(event, source):
                 self._install(meta)
         self.user_code.leave()
-        if self.applied_index == meta.index:
+        if self.applied.index == meta.index:
             self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
             _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
 
@@ -913,7 +898,7 @@ class FsmRunner:
         """Pass the snapshot to the FSM, and return False if a shutdown may have interrupted it."""
         is_on_disk = self.disk is not None
         source = stoppable(source, self._is_stopping)
-        self.has_changed = True
+        self.applied.mark_changed()
         self.user_code.enter("FSM.restore")
         try:
             with source:
@@ -931,7 +916,7 @@ class FsmRunner:
 
     def _run_staged_restore(self, restore: StagedRestore) -> None:
         with self._staging():
-            self.has_changed = True
+            self.applied.mark_changed()
             self.user_code.enter("FSM.restore")
             started_at = self._runtime.measured()
             error = restore.load(self.capabilities, self.user_code, self._is_stopping)
@@ -959,7 +944,7 @@ class FsmRunner:
                 restore.roll_back(self._fsm, self.user_code, self._is_stopping)
             else:
                 self.user_code.enter("FSM.open")
-                self.disk.reopen(self.applied_index)
+                self.disk.reopen(self.applied.index)
         except NodeFailedError as failure:
             restore.callback(failure)
             raise
@@ -969,7 +954,7 @@ class FsmRunner:
     def _install(self, meta: SnapshotMeta) -> None:
         """Publish the position of the loaded snapshot ``meta``, once an on-disk state is committed and durable."""
         disk = self.disk
-        self._configuration_index, self._configuration = meta.configuration_index, meta.configuration
+        self.applied.set_configuration(meta.configuration, meta.configuration_index)
         try:
             self._store_configuration()
         except BaseException as raised:
@@ -982,12 +967,10 @@ class FsmRunner:
             self.user_code.enter("FSM.sync")
             disk.sync()
             self.user_code.leave()
-        self._restored_at = meta.index
-        self._restored_term = meta.term
-        self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
+        self.applied.announce_restore(meta)
         if not self._is_abandoned:
             self.replay.skip_to(meta.index)
-        self._set_position(meta)
+        self.applied.move_to(meta)
         if disk is not None:
             disk.on_installed(meta)
 

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from ...futures import RaftFuture
 from ...runtime.cpu_usage import UserCode
 from ...runtime.threads import Runtime
+from .applied import AppliedState
 from .events import READ_FUNCTION
 
 _FREE_SECONDS = 0.00005
@@ -18,7 +19,7 @@ _MAX_PAUSE_SECONDS = 0.5
 
 
 class _Runner(Protocol):
-    applied_index: int
+    applied: AppliedState
     user_code: UserCode
     stopping: bool
     retry_reads: Callable[[Sequence[RaftFuture[int]]], None]
@@ -46,14 +47,14 @@ class WaitingReads:
     def add(self, future: RaftFuture[Any], attempt: Callable[[], None]) -> None:
         """Call ``attempt``, which has just read the state, after changes of the state until ``future`` is done."""
         if not self._attempts:
-            self._read_at, self._pass_seconds, self._due_at = self._runner.applied_index, 0.0, None
+            self._read_at, self._pass_seconds, self._due_at = self._runner.applied.index, 0.0, None
         key = id(future)
         self._attempts[key] = attempt
         future.add_waker(lambda: self._attempts.__delitem__(key))
 
     def poll(self, restored_at: int) -> float | None:
         """Repeat the reads if that is due, and return when to call again if no event comes first."""
-        runner, index = self._runner, self._runner.applied_index
+        runner, index = self._runner, self._runner.applied.index
         if index == self._read_at or not runner.can_read_at(index):
             return None
         if index == restored_at > self._confirmed:

@@ -101,7 +101,7 @@ class LeaderPriority:
                 continue
             following_at = now
             # A server that still applies the entries of the previous round would make commands wait.
-            is_slow = node.fsm.applied_index < committed or node.has_failed_to_serve(node.id)
+            is_slow = node.fsm.applied.index < committed or node.has_failed_to_serve(node.id)
             committed, is_eligible = node.state.commit_index, node.state.is_voter and not is_slow
             if leader is None or not is_eligible or term == ignored_term or self._is_held():
                 continue
@@ -124,7 +124,7 @@ class LeaderPriority:
             "id": node.id,
             "started_at": started_at,
             "priority": node.config.leader_priority,
-            "applied": node.fsm.applied_index,  # Leaders before 0.5 require it.
+            "applied": node.fsm.applied.index,  # Leaders before 0.5 require it.
             "delay": delay,
         }
         call = self._channel.send(leader, claim, timeout)

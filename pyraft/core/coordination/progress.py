@@ -73,7 +73,7 @@ class ProgressMonitor:
     def _sample_fsm(self, stack: Callable[[], str]) -> None:
         fsm = self._node.fsm
         position = fsm.position
-        has_work = fsm.is_busy or fsm.applied_index < self._node.state.commit_index
+        has_work = fsm.is_busy or fsm.applied.index < self._node.state.commit_index
         self._fsm_samples = (self._fsm_samples if position == self._fsm_position else 0) + has_work
         self._fsm_position = position
         if self._fsm_samples > _STALL_SAMPLES:

@@ -37,7 +37,7 @@ class Admission:
 
     def backlog(self, last_index: int = 0) -> int:
         """Return the number of unapplied entries, including those up to ``last_index`` that are yet to arrive."""
-        return max(last_index, self._node.state.log.last.index) - self._node.fsm.applied_index
+        return max(last_index, self._node.state.log.last.index) - self._node.fsm.applied.index
 
     def is_full(self) -> bool:
         """Return whether this server leads, and a command should stay out of its proposal queue for now."""

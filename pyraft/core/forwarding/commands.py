@@ -120,7 +120,7 @@ class CommandForwarder(Forwarder[Command]):
         placement = Placement(
             batch.term,
             batch.proposals,
-            node.fsm.applied_index,
+            node.fsm.applied.index,
             lambda offsets: self._inbox.put(partial(self._on_settled, batch, offsets)),
         )
         offered = _contents(batch.proposals) if leader.id == node.id else None

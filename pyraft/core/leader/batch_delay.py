@@ -110,13 +110,13 @@ class BatchDelay:
         if self._state not in _AWAITING_PROGRESS or self._inflight.in_flight:
             return
         fsm, channel, commit = self._node.fsm, self._node.proposals.channel, self._node.state.commit_index
-        if 2 * (commit - fsm.applied_index) * fsm.pace.entry_seconds > min(self._write_seconds):
+        if 2 * (commit - fsm.applied.index) * fsm.pace.entry_seconds > min(self._write_seconds):
             self._resume_after_inbox()
             return
         # Let the callers of the committed batch join this one. Otherwise two groups would take turns forever.
         self._state, self._has_backlog = _State.RESULTS, False
         channel.clear()  # The FSM thread notifies when it makes progress, and so does the next command.
-        if fsm.applied_index >= commit:
+        if fsm.applied.index >= commit:
             channel.poke()
 
     def _end_wait(self) -> None:

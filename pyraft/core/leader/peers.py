@@ -59,7 +59,7 @@ class _GuardedSnapshots(NamedTuple):
     snapshots: SnapshotProvider
 
     def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
-        history = self.node.fsm.outcomes
+        history = self.node.fsm.applied.outcomes
         for report in self.node.divergences.current():
             # A report outlasts the restore that repairs it, which commits only once its snapshot is sent.
             is_replaced = history.is_installed and history.start > report.last_index
@@ -223,7 +223,7 @@ class Peers:
         replication = PeerReplication(server, self._leadership, node.runtime.now(), committed + 1)
         commit_position = LogPosition(state.log.term_at(state.commit_index) or 0, state.commit_index)
         # If a database's first call is not marked, only the state tells a new ``Server`` that it ran.
-        prefers_state = node.fsm.capabilities.extensions_for is not None and node.fsm.has_changed
+        prefers_state = node.fsm.capabilities.extensions_for is not None and node.fsm.applied.has_changed
         replicator = Replicator(
             runtime=node.runtime,
             header=node.header,
@@ -235,7 +235,7 @@ class Peers:
             snapshots=_GuardedSnapshots(node, node.snapshots.for_peer(replication)),
             on_result=partial(self._record_result, server, "entries"),
             on_lost_entries=partial(self._warn_lost_entries, server),
-            restored_index=committed if prefers_state else min(node.fsm.outcomes.start, committed),
+            restored_index=committed if prefers_state else min(node.fsm.applied.outcomes.start, committed),
         )
         heartbeat = Heartbeat(
             runtime=node.runtime,

@@ -66,7 +66,7 @@ class OutcomeCheck:
             node.log.warning("ignoring the stored divergence reports: %s", error)
             return
         # The entries after the snapshot are applied again, possibly with other outcomes.
-        start = node.fsm.outcomes.start
+        start = node.fsm.applied.outcomes.start
         kept = [d if d.first <= start else d.with_digest(node.id, None) for d in stored]
         self.disputes = tuple(assign_majorities(kept, node.state.configuration)) if kept else ()
         if stored:
@@ -75,7 +75,7 @@ class OutcomeCheck:
 
     def respond(self, leader: str, request: bytes) -> bytes:
         """Adopt the leader's disputes, and return the response to its request."""
-        history = self._node.fsm.outcomes
+        history = self._node.fsm.applied.outcomes
         try:
             version, scheme, count = _REQUEST.unpack_from(request)
             if version != _FORMAT:
@@ -101,7 +101,7 @@ class OutcomeCheck:
     def note_gap(self, member: str, after: int, last: int) -> None:
         """Record that the comparison with ``member`` skips the entries in ``(after, last]``."""
         fsm = self._node.fsm
-        history = fsm.outcomes
+        history = fsm.applied.outcomes
         after = max(after, history.start, fsm.replay.end)  # A replay is compared with the original run.
         may_have_commands = after < last and (
             history.scheme == EXCEPTIONS or history.digest(after, last) != 0
@@ -130,14 +130,14 @@ class OutcomeCheck:
             and id in equal
             and all(set(d.members) <= set(equal) if d.agreed is None else has_witness for d in own)
         ):
-            self._node.fsm.outcomes.settled = index
+            self._node.fsm.applied.outcomes.settled = index
 
     def _with_own_digests(self, disputes: Iterable[Dispute], is_comparable: bool = True) -> Disputes:
         id = self._node.id
         return tuple(d.with_digest(id, self._own_digest(d) if is_comparable else None) for d in disputes)
 
     def _own_digest(self, dispute: Dispute) -> int | None:
-        history = self._node.fsm.outcomes
+        history = self._node.fsm.applied.outcomes
         if history.is_installed and history.start >= dispute.first:
             return None  # The snapshot has replaced whatever these entries did here.
         if history.settled >= dispute.last:
@@ -197,7 +197,7 @@ class PeerComparison:
         # The end of the entries that earlier leaders may have acknowledged, until the first comparison. A peer
         # that is added later has not applied them before this server.
         self._inherited = 0 if replication.leadership.is_readable else node.state.log.last.index
-        self._has_compared = bool(node.fsm.outcomes.compared)
+        self._has_compared = bool(node.fsm.applied.outcomes.compared)
 
     def request(self, now: float, is_due: bool = False) -> bytes:
         """Return the request for the next heartbeat, or nothing if none is due."""
@@ -217,7 +217,7 @@ class PeerComparison:
         if is_sent or not involves(disputes, [self._node.id]):
             self._check.announce(disputes)
         self._bounds = bounds = self._next_bounds(disputes)
-        header = _REQUEST.pack(_FORMAT, self._node.fsm.outcomes.scheme, len(bounds))
+        header = _REQUEST.pack(_FORMAT, self._node.fsm.applied.outcomes.scheme, len(bounds))
         return header + pack(f">{len(bounds)}Q", *bounds) + _encode(disputes)
 
     def finish(self, response: bytes | None) -> None:
@@ -236,7 +236,7 @@ class PeerComparison:
             return
         extent = Extent(*_RESPONSE.unpack_from(response)[1:])
         replication.scheme = extent.scheme
-        if extent.scheme != self._node.fsm.outcomes.scheme:
+        if extent.scheme != self._node.fsm.applied.outcomes.scheme:
             replication.checked_index = extent.end
             return
         self._extent = extent
@@ -247,7 +247,7 @@ class PeerComparison:
         is_equal = self._compare(extent, bounds, digests[:ranges])
         replication.checked_index = min(self._covered, extent.end) if is_equal else -1
         if is_equal and bounds:
-            history = self._node.fsm.outcomes
+            history = self._node.fsm.applied.outcomes
             # If this server was elected straight after its start, one peer's agreement does not count for the
             # others, because that peer may have missed the same entries.
             after = history.compared if self._has_compared else 0
@@ -256,7 +256,11 @@ class PeerComparison:
 
     def _raise_required_index(self, now: float) -> None:
         """Require the state that the leader had a moment ago. Under load, no peer has the current one."""
-        history, progress, replication = self._node.fsm.outcomes, self._own_progress, self._replication
+        history, progress, replication = (
+            self._node.fsm.applied.outcomes,
+            self._own_progress,
+            self._replication,
+        )
         progress.append((now, history.end))
         index = history.start
         while now - progress[0][0] > _MAX_LAG_TIMEOUTS * self._node.config.election_timeout:
@@ -277,7 +281,7 @@ class PeerComparison:
             return ()
         if self._suspect is not None:
             return _divide(*self._suspect)
-        own = self._node.fsm.outcomes.extent()
+        own = self._node.fsm.applied.outcomes.extent()
         # Beyond the acknowledged index, the peer may have a foreign log.
         after, last = max(own.start, peer.start), min(own.end, peer.end, self._replication.acked_index)
         exact_from = max(own.exact_from, peer.exact_from)
@@ -295,7 +299,7 @@ class PeerComparison:
 
     def _compare(self, peer: Extent, bounds: Sequence[int], digests: Sequence[int | None]) -> bool:
         """Return whether all ranges are equal. Narrow down the first that differs, or open a dispute about it."""
-        history = self._node.fsm.outcomes
+        history = self._node.fsm.applied.outcomes
         for (after, last), digest in zip(pairwise(bounds), digests, strict=True):
             own = history.digest(after, last)
             if own is None or digest is None or after < peer.start:

@@ -176,7 +176,7 @@ class Follower:
         # waking the main thread.
         node, now, due_at = self._node, self._node.runtime.now(), self._election_at()
         # A server that would make commands wait goes last. A small backlog ends in a moment without a leader.
-        is_slow = node.fsm.applied_index < node.state.commit_index or node.has_failed_to_serve(node.id)
+        is_slow = node.fsm.applied.index < node.state.commit_index or node.has_failed_to_serve(node.id)
         if is_slow and not node.state.is_sole_voter and now < due_at + node.config.heartbeat_timeout / 2:
             self._deferred_until = now + max(_FIRST_TURN * node.config.heartbeat_timeout, (now - due_at) / 8)
             return False

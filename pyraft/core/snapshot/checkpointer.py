@@ -69,7 +69,7 @@ class Checkpointer(Snapshotter):
         self.request(future)
 
     def opener(self, meta: SnapshotMeta) -> Callable[[], BinaryIO]:
-        if meta.index > self._node.fsm.applied_index:  # it has just been received
+        if meta.index > self._node.fsm.applied.index:  # it has just been received
             self._full.mark_fresh(meta)
         return super().opener(meta)
 

@@ -156,7 +156,7 @@ def open_disk_state(
         start = replace(base, index=position.last_index, term=position.term)
         runner = FsmRunner.for_replay(runtime, server_id, fsm, state.log, start, disk, max_batch)
         runner.apply_up_to(base.index)
-        position, replayed = StatePosition(base.index, base.term), runner.outcomes
+        position, replayed = StatePosition(base.index, base.term), runner.applied.outcomes
     if position is not found or base.id:
         disk.sync()
     # From here on, the stores are incomplete without the state.

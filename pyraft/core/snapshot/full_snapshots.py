@@ -157,7 +157,7 @@ class FullSnapshots:
 
         This is the case if the server received the snapshot but then got the same entries from the log.
         """
-        applied = self._node.fsm.applied_index
+        applied = self._node.fsm.applied.index
         try:
             listed = list_snapshots(self._store)
         except RaftError:  # remove_unneeded() logs the error

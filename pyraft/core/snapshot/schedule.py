@@ -58,7 +58,7 @@ class SnapshotSchedule:
         """Return whether to take a snapshot now, given the index of the newest one."""
         node = self._node
         if not self._is_behind:
-            return self._exceeds_threshold(node.fsm.applied_index, newest)
+            return self._exceeds_threshold(node.fsm.applied.index, newest)
         # Use the commit index: the FSM may still be applying the backlog, and the capture is queued behind
         # it. A snapshot before the end of the replay would not be stored.
         commit_index = node.state.commit_index

@@ -231,7 +231,7 @@ class Snapshotter:
             for meta in self._store.list():
                 if self._node.state.log.term_at(meta.index) != meta.term:
                     continue  # the log does not continue from it, so sending it would be useless or harmful
-                if meta.index > self._node.fsm.applied_index:
+                if meta.index > self._node.fsm.applied.index:
                     # This may be from Raft.restore. Wait until the local FSM has loaded it, so that an
                     # unreadable snapshot never reaches the followers.
                     raise StorageError("the local state machine has not restored the newest snapshot yet")
@@ -378,7 +378,7 @@ class Snapshotter:
 
         If nothing has been applied since the newest snapshot, they resolve to that snapshot.
         """
-        before, is_early = self._newest, self._node.fsm.applied_index < self._node.fsm.replay.end
+        before, is_early = self._newest, self._node.fsm.applied.index < self._node.fsm.replay.end
         try:
             try:
                 self._take(newer_than)

@@ -151,7 +151,7 @@ class UserRestoreWriter:
             is_partial = is_raw and event.is_partial(sink.read_back)
             # Entries in flight can still commit, and followers then expose their effects. The state that is
             # kept must include them. The leader appends no more, and aborts the restore if it steps down.
-            while is_partial and self._node.fsm.applied_index < position.last_index:
+            while is_partial and self._node.fsm.applied.index < position.last_index:
                 self._raise_if_aborted(event.future)
                 self._node.runtime.signal().wait(_POLL_SECONDS)
             self._stage(event, position, meta, sink, is_partial)
@@ -198,7 +198,7 @@ class UserRestoreWriter:
                 cancel(sink)
             if self._is_stopping():
                 raise
-            current = replace(position, index=self._node.fsm.applied_index)
+            current = replace(position, index=self._node.fsm.applied.index)
             rollback_sink = restore.reject(lambda: self._create_sink(current), self._persist)
             try:
                 self._wait()

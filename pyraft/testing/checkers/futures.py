@@ -271,7 +271,7 @@ def visible_commit(cluster: ClusterView, observed: ObservedCluster) -> int:
             published = (node.leadership or node.state).commit_index
             if node.leadership and published < node.state.commit_index == committed:
                 publishing_term = node.leadership.term
-            visible = max(visible, published, node.fsm.applied_index)
+            visible = max(visible, published, node.fsm.applied.index)
     while committed > visible and observed.committed_in[committed] == publishing_term:
         committed -= 1
     return committed
@@ -394,7 +394,7 @@ class TrackedCall:
         self.target = target
         self.committed = len(checker.committed) - 1
         self.visible = visible_commit(cluster, checker.observed)
-        self.applied = 0 if server.raft is None else server.raft._node.context.fsm.applied_index
+        self.applied = 0 if server.raft is None else server.raft._node.context.fsm.applied.index
         self.last_led_term = seen.last_led_term
         self.leader_term = leader_term(server)
         self.last_term = checker.last_term

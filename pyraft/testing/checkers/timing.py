@@ -243,7 +243,7 @@ class TimingChecker:
             slack = _STRICT_SLACK if self.is_strict else _SLACK
             node = None if server.raft is None else server.raft._node.context
             goes_last = node and (
-                node.fsm.applied_index < node.state.commit_index or id in node.failed_to_serve
+                node.fsm.applied.index < node.state.commit_index or id in node.failed_to_serve
             )
             if goes_last and idle >= config.heartbeat_timeout / 2:
                 self._deferring.add(id)

@@ -30,7 +30,7 @@ DURABLE_STEPS = Suite(
             "on-disk-applied-before-commit",
             "core/apply/fsm_runner.py",
             "            last = logs[end - 1]\n",
-            "            last = logs[end - 1]\n            self.applied_index = last.index\n",
+            "            last = logs[end - 1]\n            self.applied.index = last.index\n",
         ),
         (
             "on-disk-install-without-sync",
@@ -41,7 +41,7 @@ DURABLE_STEPS = Suite(
         (
             "on-disk-rejected-backup-not-discarded",
             "core/apply/fsm_runner.py",
-            "self.disk.reopen(self.applied_index)",
+            "self.disk.reopen(self.applied.index)",
             "pass",
         ),
         (

@@ -85,7 +85,7 @@ DIRECT_ROUNDS = Suite(
         (
             "direct-read-does-not-wait-for-apply",
             "core/apply/fsm_runner.py",
-            "index <= self.applied_index\n            and not",
+            "index <= self.applied.index\n            and not",
             "not",
         ),
         (

@@ -164,7 +164,7 @@ OUTCOMES = Suite(
         (
             "batch-exception-not-compared",
             "core/apply/fsm_runner.py",
-            "                    self.outcomes.add(logs[offset].index, exception_outcome(error))\n",
+            "                    self.applied.outcomes.add(logs[offset].index, exception_outcome(error))\n",
             "                    pass\n",
         ),
         (
@@ -175,7 +175,7 @@ OUTCOMES = Suite(
         ),
         (
             "outcome-history-survives-restore",
-            "core/apply/fsm_runner.py",
+            "core/apply/applied.py",
             "            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)\n",
             "",
         ),

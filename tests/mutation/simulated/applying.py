@@ -16,7 +16,7 @@ MUTANTS = [
         "applied-index-published-before-restore",
         "core/apply/fsm_runner.py",
         '                self.user_code.call("FSM.restore", self._fsm.restore, source)\n',
-        "                self._set_position(event.meta)\n                self._fsm.restore(source)\n",
+        "                self.applied.move_to(event.meta)\n                self._fsm.restore(source)\n",
         "dissertation §6.4, step 4: a read at the applied index must see the state at that index",
     ),
     Mutant(
@@ -28,14 +28,14 @@ MUTANTS = [
         also=(
             Edit(
                 "core/apply/fsm_runner.py",
-                "        if logs[0].index <= self.applied_index:  # an earlier committed_up_to() already "
+                "        if logs[0].index <= self.applied.index:  # an earlier committed_up_to() already "
                 "covered these\n",
-                "        if logs[0].index < self.applied_index:\n",
+                "        if logs[0].index < self.applied.index:\n",
             ),
             Edit(
                 "core/apply/fsm_runner.py",
-                "        if logs and logs[0].index != self.applied_index + 1:\n",
-                "        if logs and logs[0].index > self.applied_index + 1:\n",
+                "        if logs and logs[0].index != self.applied.index + 1:\n",
+                "        if logs and logs[0].index > self.applied.index + 1:\n",
             ),
         ),
     ),
@@ -43,7 +43,7 @@ MUTANTS = [
         "earlier-term-entries-not-applied",
         "core/apply/fsm_runner.py",
         "            self.apply_up_to(first - 1)\n",
-        "            self.applied_index = first - 1\n",
+        "            self.applied.index = first - 1\n",
         "§5.4.3: state machines apply entries in order, without gaps",
         also=(
             Edit(
@@ -56,15 +56,18 @@ MUTANTS = [
     Mutant(
         "restart-skips-log-replay",
         "core/apply/fsm_runner.py",
-        "        self.applied_index = 0\n",
-        "        self.applied_index = log.last.index\n",
+        "        self.replay = ReplayCheck(",
+        "        if restored is None:\n"
+        "            self.applied.index = self.applied.restored_index = log.last.index\n"
+        "            self.applied.outcomes = type(self.applied.outcomes)(scheme, log.last.index)\n"
+        "        self.replay = ReplayCheck(",
         "Figure 2: lastApplied is volatile, so a restarted server must replay its log",
     ),
     Mutant(
         "applied-index-published-before-apply",
         "core/apply/fsm_runner.py",
         "            error = result = None\n            if log.type is COMMAND:\n",
-        "            error = result = None\n            self.applied_index = log.index\n"
+        "            error = result = None\n            self.applied.index = log.index\n"
         "            if log.type is COMMAND:\n",
         "the applied index counts entries that the FSM has applied, not those queued for it as in "
         "hashicorp/raft",
@@ -88,8 +91,8 @@ MUTANTS = [
     Mutant(
         "only-first-log-chunk-applied",
         "core/apply/fsm_runner.py",
-        "        while self.applied_index < last and not self.stopping:\n            try:",
-        "        if self.applied_index < last and not self.stopping:\n            try:",
+        "        while self.applied.index < last and not self.stopping:\n            try:",
+        "        if self.applied.index < last and not self.stopping:\n            try:",
         "a backlog that needs several reads of the log is applied only in part",
     ),
     Mutant(
@@ -109,8 +112,8 @@ MUTANTS = [
     Mutant(
         "replaced-backlog-treated-as-corrupt",
         "core/apply/fsm_runner.py",
-        "if self._waits_for_snapshot(self.applied_index + 2):",
-        "if self._waits_for_snapshot(self.applied_index + 1):",
+        "if self._waits_for_snapshot(self.applied.index + 2):",
+        "if self._waits_for_snapshot(self.applied.index + 1):",
         "a follower reports corruption when a snapshot replaces the backlog that it is applying",
     ),
     Mutant(

@@ -91,7 +91,7 @@ MUTANTS = [
     Mutant(
         "lease-read-before-apply",
         "core/read_lease.py",
-        "    if node.fsm.applied_index < commit or not has_lease(node, leadership):",
+        "    if node.fsm.applied.index < commit or not has_lease(node, leadership):",
         "    if not has_lease(node, leadership):",
         "dissertation §6.4, step 4: the state machine must have reached the read index",
     ),

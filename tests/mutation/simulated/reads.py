@@ -41,22 +41,22 @@ MUTANTS = [
     Mutant(
         "read-does-not-wait-for-apply",
         "core/apply/fsm_runner.py",
-        "            if read.target > self.applied_index:\n                still_waiting.append(read)\n",
-        "            if read.target > self.applied_index + 1_000_000:\n"
+        "            if read.target > self.applied.index:\n                still_waiting.append(read)\n",
+        "            if read.target > self.applied.index + 1_000_000:\n"
         "                still_waiting.append(read)\n",
         "dissertation §6.4, step 4: a read waits until the state machine has reached the read index",
     ),
     Mutant(
         "read-completes-during-staged-restore",
         "core/apply/fsm_runner.py",
-        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied_index:\n",
-        "        if self._fsm_log.snapshot.index > self.applied_index:\n",
+        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
+        "        if self._fsm_log.snapshot.index > self.applied.index:\n",
         "docs/how-to/read-consistently.md: a read does not complete while a backup is being restored",
     ),
     Mutant(
         "read-completes-before-snapshot-restore",
         "core/apply/fsm_runner.py",
-        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied_index:\n",
+        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
         "        if self.has_staged_restore:\n",
         "docs/how-to/read-consistently.md: a leader's snapshot may be a backup that is never committed",
     ),
@@ -131,8 +131,8 @@ MUTANTS = [
     Mutant(
         "reads-complete-at-oldest-index",
         "core/apply/fsm_runner.py",
-        "            if read.target > self.applied_index:\n",
-        "            if self._reads[0].target > self.applied_index:\n",
+        "            if read.target > self.applied.index:\n",
+        "            if self._reads[0].target > self.applied.index:\n",
         "on a lagging follower, reads of later rounds miss acknowledged writes",
     ),
     Mutant(

@@ -14,24 +14,24 @@ MUTANTS = [
     Mutant(
         "snapshot-index-off-by-one",
         "core/apply/fsm_runner.py",
-        "                state, self.applied_index, self._applied_term, self._configuration,",
-        "                state, self.applied_index - 1, self._applied_term, self._configuration,",
+        "state,\n                self.applied.index,\n                self.applied.term,",
+        "state, self.applied.index - 1, self.applied.term,",
         "§7: the last included index is that of the last entry applied to the state",
     ),
     Mutant(
         "snapshot-labeled-with-last-log-entry",
         "core/apply/fsm_runner.py",
-        "                state, self.applied_index, self._applied_term, self._configuration,",
-        "                state, self._fsm_log.last.index, self._fsm_log.last.term, self._configuration,",
+        "state,\n                self.applied.index,\n                self.applied.term,",
+        "state, self._fsm_log.last.index, self._fsm_log.last.term,",
         "§7: a snapshot covers only applied entries",
     ),
     Mutant(
         "snapshot-labeled-with-earlier-term",
         "core/apply/fsm_runner.py",
-        "            self._applied_term = log.term\n"
-        "            self.applied_index = log.index\n            if not log.index & 63:",
-        "            self._applied_term = self._applied_term or log.term\n"
-        "            self.applied_index = log.index\n            if not log.index & 63:",
+        "            self.applied.term = log.term\n"
+        "            self.applied.index = log.index\n            if not log.index & 63:",
+        "            self.applied.term = self.applied.term or log.term\n"
+        "            self.applied.index = log.index\n            if not log.index & 63:",
         "§7: the last included term is that of the last entry applied to the state",
     ),
     Mutant(
@@ -81,11 +81,11 @@ MUTANTS = [
     Mutant(
         "snapshot-entries-applied-again",
         "core/apply/fsm_runner.py",
-        "        if restored is not None:\n            self._set_position(restored)\n",
-        "        if restored is not None:\n"
-        "            self._set_position(restored)\n"
-        "            if log.first_index:\n"
-        "                self.applied_index = min(restored.index, log.first_index - 1)\n",
+        "        self.replay = ReplayCheck(",
+        "        if restored is not None and log.first_index:\n"
+        "            self.applied.index = self.applied.restored_index = min(restored.index, log.first_index - 1)\n"
+        "            self.applied.outcomes = type(self.applied.outcomes)(scheme, self.applied.index)\n"
+        "        self.replay = ReplayCheck(",
         "§7: entries that the snapshot covers are already applied, even if the log still holds them",
     ),
     Mutant(
@@ -172,8 +172,8 @@ MUTANTS = [
     Mutant(
         "snapshot-at-applied-index-not-sent",
         "core/snapshot/snapshotter.py",
-        "                if meta.index > self._node.fsm.applied_index:\n",
-        "                if meta.index >= self._node.fsm.applied_index:\n",
+        "                if meta.index > self._node.fsm.applied.index:\n",
+        "                if meta.index >= self._node.fsm.applied.index:\n",
         "a leader that has applied nothing since its snapshot never sends it to a peer that needs it",
     ),
     Mutant(

@@ -8,7 +8,7 @@ MUTANTS = (
     Mutant(
         "leadership-on-stale-state",
         "_raft/leaderships.py",
-        "fsm.applied_index >= current.first_index and current.alive",
+        "fsm.applied.index >= current.first_index and current.alive",
         "current.alive",
         "§8: a new leader's state machine may lack acknowledged writes",
     ),

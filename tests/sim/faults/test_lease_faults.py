@@ -63,7 +63,7 @@ def validate_read_index_too_late(monkeypatch):
         if leadership is None:
             return None
         commit = leadership.commit_index
-        is_there = node.fsm.applied_index >= commit and has_lease(node, leadership)
+        is_there = node.fsm.applied.index >= commit and has_lease(node, leadership)
         return commit if is_there and leadership.is_readable else None
 
     monkeypatch.setattr(raft, "lease_read_index", index_by_lease)

@@ -74,7 +74,7 @@ def test_only_a_conflict_is_logged_as_an_overwrite(log, caplog):
 
 def test_state_machine_that_is_ahead_of_the_commit_index_gets_the_next_entry():
     node = server("111")
-    node.fsm.applied_index = 3
+    node.fsm.applied.index = 3
     handle_request(node, append_request(1, (3, 1), entries("1", 4), commit=4))
     apply_committed(node, 0)
     assert node.fsm._inbox.take(0).target == 4

@@ -245,12 +245,12 @@ def test_members_that_started_from_different_snapshots_are_compared():
 @pytest.mark.parametrize(("fsm", "scheme"), [(Counter, 2), (Store, 2), (Replicated, 3)])
 def test_only_method_calls_have_another_scheme_than_in_release_0_3(fsm, scheme):
     with SimCluster(1, 1, lambda: Sessions(fsm()), CONFIG) as cluster:
-        assert cluster.leader().raft._node.context.fsm.outcomes.scheme == scheme
+        assert cluster.leader().raft._node.context.fsm.applied.outcomes.scheme == scheme
 
 
 def test_member_with_another_scheme_is_not_compared():
     with Story() as story:
-        story.followers[0].raft._node.context.fsm.outcomes.scheme = 99
+        story.followers[0].raft._node.context.fsm.applied.outcomes.scheme = 99
         story.fail_on(story.followers[0])
 
         story.expect()
@@ -282,7 +282,7 @@ def test_follower_that_replays_old_entries_differently_is_narrowed_to_a_block(mo
 
 def test_simulator_fails_a_run_in_which_a_server_reports_a_divergence():
     with SimCluster(3, 1) as cluster, pytest.raises(Violation, match="reported a divergence"):
-        history = cluster.leader().raft._node.context.fsm.outcomes
+        history = cluster.leader().raft._node.context.fsm.applied.outcomes
         cluster.run(1)
         history.add(history.end, b"a false alarm")
         cluster.run(3)

@@ -126,7 +126,7 @@ def test_digests_do_not_depend_on_batch_boundaries(wrap, extensions):
         runner = FsmRunner(ThreadRuntime(), "n1", wrap(Store()), NodeLog(InmemStore()), lambda: None, print)
         for start in range(0, len(logs), size):
             runner._apply(logs[start : start + size], None)
-        return [runner.outcomes.digest(log.index - 1, log.index) for log in logs]
+        return [runner.applied.outcomes.digest(log.index - 1, log.index) for log in logs]
 
     assert digests(1) == digests(5) == digests(300)
     assert len(set(digests(1))) == len(logs)
@@ -143,7 +143,7 @@ def test_exception_in_a_batch_of_a_custom_fsm_changes_the_digest(wrap):
             ThreadRuntime(), "n1", wrap(Batching()), NodeLog(InmemStore()), lambda: None, print
         )
         runner._apply([Log(1, 1), Log(2, 1, data=data)], None)
-        return runner.outcomes.digest(0, 2)
+        return runner.applied.outcomes.digest(0, 2)
 
     assert digest(b"") != digest(b"fails")
 

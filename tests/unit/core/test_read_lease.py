@@ -82,7 +82,7 @@ class Leading(SteppedLeader):
         super().__init__(*args, **kwargs)
         self.node.config = self.leader._leadership.config = CONFIG
         self.node.lease_grant = LeaseGrant(self.node.runtime, self.node.state)
-        self.node.fsm.applied_index = self.last
+        self.node.fsm.applied.index = self.last
         self.promise()
 
     @property
@@ -127,7 +127,7 @@ def test_a_new_leader_does_not_read_before_an_entry_of_its_term_is_committed():
     assert new.index is None
 
     new.commit()
-    new.node.fsm.applied_index = new.last
+    new.node.fsm.applied.index = new.last
 
     assert new.index == new.last
 
@@ -154,7 +154,7 @@ def test_first_commit_racing_with_read_never_yields_stale_index(is_applied):
 
         def turn(new=new, reads=reads, moment=moment):
             if next(reads) == moment:
-                new.node.fsm.applied_index = new.last if is_applied else new.commit_index
+                new.node.fsm.applied.index = new.last if is_applied else new.commit_index
                 new.commit()
 
         answers.append(lease_read_index(Interleaved(new.node, turn)))
@@ -168,7 +168,7 @@ def test_no_lease_read_while_fsm_lags_commit_index(leading):
     leading.commit()
     assert leading.index is None
 
-    leading.node.fsm.applied_index = leading.last
+    leading.node.fsm.applied.index = leading.last
 
     assert leading.index == leading.last
 
@@ -184,7 +184,7 @@ def stage_restore(leading):
 def finish_restore(leading, trial):
     trial.keep()
     leading.node.fsm._run_staged_restore(trial)
-    leading.node.fsm.applied_index = leading.last
+    leading.node.fsm.applied.index = leading.last
 
 
 def test_no_lease_read_during_staged_restore_or_rollback(leading):
@@ -218,7 +218,7 @@ def test_lease_resumes_after_membership_change_commits(leading):
     assert leading.index is None
 
     leading.hold("s2")
-    leading.node.fsm.applied_index = leading.last
+    leading.node.fsm.applied.index = leading.last
     assert leading.index == leading.last  # s2 has granted a lease
 
     leading.promise("s2", seconds=-1)

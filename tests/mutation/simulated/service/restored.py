@@ -138,14 +138,14 @@ MUTANTS = [
     ),
     Mutant(
         "restored-position-keeps-its-term",
-        "core/apply/fsm_runner.py",
-        "        self._applied_term = meta.term\n",
+        "core/apply/applied.py",
+        "        self.term = meta.term\n",
         "",
         "§7: a snapshot taken right after a restore has the term of the restored one",
     ),
     Mutant(
         "restored-configuration-gets-snapshot-index",
-        "core/apply/fsm_runner.py",
+        "core/apply/applied.py",
         "= meta.configuration, meta.configuration_index\n",
         "= meta.configuration, meta.index\n",
         "§7: later snapshots carry the index of the configuration entry",
