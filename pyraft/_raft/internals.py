@@ -211,7 +211,7 @@ class Internals:
         )
         if raft.state is RaftState.SHUTDOWN or not is_useful:
             return False
-        node.fsm.stops_at_capture = True
+        node.fsm.status.stop_at_capture()
         try:
             problem: object = raft.snapshot().exception(node.config.shutdown_grace)
         except TimeoutError:

@@ -59,7 +59,7 @@ class SessionGuard:
         self._asked_in_term = context.state.hard_state.term
         if ids := self._node.session_support.find_members_with_sessions():
             raise _refusal(log, f"other members apply it with sessions ({', '.join(ids)})")
-        if context.fsm.stopping:  # The entry will not be applied.
+        if context.fsm.status.stopping:  # The entry will not be applied.
             return
         context.log.warning(
             "entry %d is meant for client sessions, which this member lacks, so its state machine receives it "

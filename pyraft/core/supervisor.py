@@ -140,13 +140,13 @@ class Supervisor:
         interrupt_at = runtime.now() + grace / 2
         for task in (self._fsm_task, self._snap_task):
             task.join(max(interrupt_at - runtime.now(), 0))
-        context.fsm.is_interrupted = True
+        context.fsm.status.interrupt()
         stuck = None
         # A thread that is not in user code will exit on its own, so wait for it even after the grace period.
         if not self._fsm_task.join(max(deadline - runtime.now(), 0)) and (
             context.fsm.user_code.name is not None or not self._fsm_task.join(_INTERNAL_JOIN_TIMEOUT)
         ):
-            stuck = _describe_stuck(self._fsm_task, context.fsm.current_call, grace)
+            stuck = _describe_stuck(self._fsm_task, context.fsm.status.current_call, grace)
             context.fsm.abandon()
         if not self._snap_task.join(max(deadline - runtime.now(), 0)) and (
             self._snapshotter.is_in_user_code or not self._snap_task.join(_INTERNAL_JOIN_TIMEOUT)

@@ -41,7 +41,6 @@ from .applied import AppliedState
 from .disk_fsm import DiskFsm, read_to_end
 from .errors import UnreadErrors, check_needs_no_sessions, fsm_failure, open_state, restore_failure
 from .events import (
-    READ_FUNCTION,
     ApplyUpTo,
     Capture,
     CapturedState,
@@ -58,6 +57,7 @@ from .pace import Pace
 from .replay import RecordFile, ReplayCheck
 from .staged_restore import RestoreDecision, StagedRestore
 from .stoppable import stoppable
+from .thread_status import ThreadStatus
 
 if TYPE_CHECKING:
     from .events import Futures
@@ -83,17 +83,13 @@ class FsmRunner:
         pace: The time that entries take.
         apply_pace: The same without the commit of an on-disk state, which takes as long for a small batch as for
             a large one.
+        status: What the thread is doing, and whether it must stop.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         unread_errors: The record of exceptions that commands raised.
         forwarded: The commands that this server has forwarded and whose outcomes are still open.
         replay: The comparison of the commands' outcomes with those of earlier runs.
         user_code: The user code that the thread is running.
-        is_busy: Whether the thread is handling an event.
-        is_interrupted: Whether a shutdown has stopped waiting for ``restore`` and ``persist``.
-        stalled_at: The latest ``position`` at which the progress thread found this thread stuck.
-        stops_at_capture: Whether the thread exits after the next capture of the state, so that a final snapshot
-            covers every applied entry.
         waiting_reads: The reads with a predicate, once there has been one.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
         on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
@@ -138,13 +134,6 @@ class FsmRunner:
         self.forwarded = ForwardedOutcomes(runtime, self.unread_errors, fail)
         self._runtime = runtime
         self.user_code = UserCode()
-        self.stopping = False
-        self.is_interrupted = False
-        self.stops_at_capture = False
-        self.is_busy = False
-        self.stalled_at: tuple[int, int, int] | None = None
-        self._steps = 0  # counts the progress that the applied index does not show
-        self._started_index = 0  # the first command of the latest call of a batching or on-disk FSM
         # Two counters with one writer each instead of a flag: the snapshot thread may stage a restore before
         # the FSM thread has finished the previous one.
         self._stages_started = 0
@@ -157,7 +146,6 @@ class FsmRunner:
         self._inbox: Inbox = runtime.inbox(f"{server_id}-fsm")
         self._fsm = fsm
         self.disk = disk
-        self._is_abandoned = False
         self.capabilities = capabilities_of(fsm)
         self._batching = self.capabilities.batching
         self._max_batch = max_batch
@@ -165,8 +153,8 @@ class FsmRunner:
         scheme = TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS
         self.applied = AppliedState(restored, scheme, replays_up_to=0 if disk else log.last.index)
         self.replay = ReplayCheck(server_id, log, self.applied.outcomes, record, is_on_disk=disk is not None)
-        self._applying: Sequence[Log] = ()
         self._fsm_log = log
+        self.status = ThreadStatus(self.applied, self.user_code)
         self._on_progress = on_progress
         self._awaited: dict[int, IndexWaiters] = {}  # waiting caller threads, by index
         self._waiters_lock = runtime.lock()
@@ -193,34 +181,7 @@ class FsmRunner:
         """Whether the FSM may hold the state of a user restore that is neither accepted nor rolled back yet."""
         return self._stages_finished != self._stages_started
 
-    @property
-    def current_call(self) -> str:
-        """A description of the user code that is running on the FSM thread, for error messages."""
-        return self.user_code.name or "FSM.apply"
-
     # -- called from other threads --
-
-    @property
-    def position(self) -> tuple[int, int, int]:
-        """A value that changes whenever the thread makes progress."""
-        return self.applied.index, self._started_index, self._steps
-
-    @property
-    def is_stalled(self) -> bool:
-        return self.stalled_at == self.position
-
-    @property
-    def batch_end(self) -> int:
-        """The last index of the batch that is being applied, but at least the first unapplied index."""
-        logs = self._applying
-        return max(logs[-1].index if logs else 0, self.applied.index + 1)
-
-    def describe_work(self) -> str:
-        """Return the call and the entry that the thread is working on."""
-        call = f"in {self.current_call} " if self.user_code.name else ""
-        if call and self._applying and self.user_code.name != READ_FUNCTION:
-            return f"{call}at entry {max(self.applied.index + 1, self._started_index)}"
-        return f"{call}after entry {self.applied.index}"
 
     def committed(self, logs: Sequence[Log], futures: Futures | None = None) -> None:
         """Queue ``logs`` to be applied, and their futures, if any, to be resolved."""
@@ -255,7 +216,7 @@ class FsmRunner:
             index <= self.applied.index
             and not self.has_staged_restore
             and max(self.applied.restored_index, self._fsm_log.snapshot.index) <= index
-            and not self.stopping
+            and not self.status.stopping
         )
 
     def wait_applied(self, index: int, timeout: float | None) -> bool:
@@ -268,7 +229,7 @@ class FsmRunner:
         """
         waiters = self._join_waiters(index)
         try:
-            return waiters.wait_until(lambda: self.applied.index >= index or self.stopping, timeout)
+            return waiters.wait_until(lambda: self.applied.index >= index or self.status.stopping, timeout)
         finally:
             self._leave_waiters(index, waiters)
 
@@ -351,12 +312,12 @@ class FsmRunner:
             drain: Whether to process everything that is already queued first.
         """
         if not drain:
-            self.stopping = True
+            self.status.stop()
         self._inbox.put(StopFsm())
 
     def abandon(self) -> None:
         """Fail all pending futures and wake all waiters on behalf of an FSM thread that is stuck in user code."""
-        self._is_abandoned = self.stopping = True
+        self.status.abandon()
         self._inbox.close(self._dispose)
         self._dispose(self._batch)
         for read in list(self._reads):
@@ -374,16 +335,16 @@ class FsmRunner:
         """
         wake_at = None
         try:
-            while not self.stopping:
+            while not self.status.stopping:
                 event = self._inbox.take(wake_at)
-                self.is_busy = True
+                self.status.is_busy = True
                 if isinstance(event, Committed):
                     self._on_committed(event)
                 elif isinstance(event, ReadAt):
                     self._reads.append(event)
                 elif isinstance(event, Capture):
                     self._capture(event)
-                    if self.stops_at_capture and event.with_state:
+                    if self.status.stops_at_capture and event.with_state:
                         return
                 elif isinstance(event, Restore):
                     self._restore(event)
@@ -394,7 +355,7 @@ class FsmRunner:
                     self.apply_up_to(event.target)
                 elif isinstance(event, StopFsm):
                     return
-                if self.forwarded.placements and not self.stopping:
+                if self.forwarded.placements and not self.status.stopping:
                     self.forwarded.settle(
                         LogPosition(self.applied.term, self.applied.index),
                         LogPosition(self.applied.restored_term, self.applied.restored_index),
@@ -408,13 +369,13 @@ class FsmRunner:
                 # Drop the reference to the event's futures. An unretrieved exception is reported only when
                 # its future is collected, and the next event may be hours away.
                 del event
-                self.is_busy = False
-                self._steps += 1
+                self.status.is_busy = False
+                self.status.steps += 1
         except BaseException as error:
             self.failure = error
             raise
         finally:
-            self.stopping = True
+            self.status.stop()
             self._inbox.close(self._dispose)
             self._dispose(self._batch)
             for read in self._reads:
@@ -456,7 +417,7 @@ class FsmRunner:
                 continue
             for future in read.futures:
                 future.try_set_result(read.target)
-                self._steps += 1
+                self.status.step()
         self._reads = still_waiting
 
     # log entries
@@ -480,7 +441,7 @@ class FsmRunner:
         if first != self.applied.index + 1 and not self._reach(first, batch.logs[-1].index):
             self._finish_replaced(batch)
             self._batch = None
-        elif not self.stopping:
+        elif not self.status.stopping:
             self._apply(batch.logs, batch.futures)
             if self.applied.index >= batch.logs[-1].index:
                 self._batch = None
@@ -518,7 +479,7 @@ class FsmRunner:
         Raises:
             NodeFailedError: If the FSM failed with a fatal error or the log cannot be read.
         """
-        while self.applied.index < last and not self.stopping:
+        while self.applied.index < last and not self.status.stopping:
             try:
                 logs = self._fsm_log.read(self.applied.index + 1, last, self._runtime.limits.fsm_read_bytes)
             except LogNotFoundError as error:
@@ -551,7 +512,7 @@ class FsmRunner:
                     self.check_extensions(log)
         if self.forwarded.placements and logs:
             futures = self.forwarded.add_futures(logs, futures)
-        self._applying = logs
+        self.status.applying = logs
         if not self.applied.has_changed and any(log.type is COMMAND for log in logs):
             self.applied.mark_changed()
         started_at = self._runtime.measured()
@@ -560,9 +521,11 @@ class FsmRunner:
         else:
             self._apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
-        if 0 < self.applied.index - before < len(self._applying):  # a shutdown has interrupted the batch
-            self._record_outcomes(self._applying[self.applied.index - before - 1])
-        self._applying = ()
+        if (
+            0 < self.applied.index - before < len(self.status.applying)
+        ):  # a shutdown has interrupted the batch
+            self._record_outcomes(self.status.applying[self.applied.index - before - 1])
+        self.status.applying = ()
         self.applied.outcomes.advance(self.applied.index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied.index)
 
@@ -581,8 +544,8 @@ class FsmRunner:
 
     def _record_outcomes(self, last: Log) -> None:
         """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
-        if not self._is_abandoned:  # another server may be using the directory by now
-            self.replay.applied(self.applied.outcomes, self._applying, last)
+        if not self.status.is_abandoned:  # another server may be using the directory by now
+            self.replay.applied(self.applied.outcomes, self.status.applying, last)
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures, started_at: float) -> None:
         apply, encode = fsm.apply, self._encode_result
@@ -594,7 +557,7 @@ class FsmRunner:
         # batch alive through their locals.
         del logs, futures
         for log, future in pairs:
-            if self.stopping:
+            if self.status.stopping:
                 return
             error = result = None
             if log.type is COMMAND:
@@ -642,7 +605,7 @@ class FsmRunner:
     def _apply_and_commit(self, logs: Sequence[Log], futures: Futures) -> None:
         """Apply ``logs`` and commit an on-disk state. Results and the applied index are published only afterward."""
         disk, start = self.disk, 0
-        while start < len(logs) and not self.stopping:
+        while start < len(logs) and not self.status.stopping:
             results: list[Any] = []
             errors: dict[int, Exception] = {}
             started_at = self._runtime.measured()
@@ -651,7 +614,7 @@ class FsmRunner:
                 return
             self.apply_pace.record(self._runtime.measured() - started_at, end - start)
             if disk is not None:
-                if self._is_abandoned:  # another server may be using the directory by now
+                if self.status.is_abandoned:  # another server may be using the directory by now
                     return
                 last = logs[end - 1]
                 self.user_code.enter("FSM.commit")
@@ -700,7 +663,7 @@ class FsmRunner:
             errors: Receives the exceptions of the commands, by offset.
         """
         offset, needs_commit_before = start, self.capabilities.needs_commit_before
-        while offset < len(logs) and not self.stopping:
+        while offset < len(logs) and not self.status.stopping:
             if offset > start and self.disk is None:
                 break  # without a commit to share, no result waits for a later call, which may block or fail
             log = logs[offset]
@@ -731,7 +694,7 @@ class FsmRunner:
         errors: dict[int, Exception],
     ) -> int:
         """Apply the command at ``start``, and those that follow if the FSM takes batches, without a commit."""
-        self._started_index = logs[start].index
+        self.status.start_call_at(logs[start].index)
         end, is_recorded = start + 1, False
         failed: list[tuple[int, Any]] = []
         if self._batching is None:
@@ -933,7 +896,7 @@ class FsmRunner:
                 case RestoreDecision.STOPPED:
                     # The state matches no log, so nothing may be applied to it. Closing an on-disk state
                     # discards the backup.
-                    self.stopping = True
+                    self.status.stop()
                     return
         self._stages_finished += 1
 
@@ -960,7 +923,7 @@ class FsmRunner:
         except BaseException as raised:
             raise restore_failure(meta, raised) from raised
         if disk is not None:
-            if self._is_abandoned:
+            if self.status.is_abandoned:
                 return
             self.user_code.enter("FSM.commit")
             disk.commit(meta.index, meta.term, meta.lineage)
@@ -968,7 +931,7 @@ class FsmRunner:
             disk.sync()
             self.user_code.leave()
         self.applied.announce_restore(meta)
-        if not self._is_abandoned:
+        if not self.status.is_abandoned:
             self.replay.skip_to(meta.index)
         self.applied.move_to(meta)
         if disk is not None:
@@ -979,11 +942,11 @@ class FsmRunner:
 
     def _is_stopping(self) -> bool:
         """Return whether a restore must end, in which case nothing more is applied, read or captured."""
-        self._steps += 1  # a restore, which may take minutes, calls this for each read
-        if self.is_interrupted:
-            self.stopping = True  # even if the queue was to be drained
+        self.status.step()  # a restore, which may take minutes, calls this for each read
+        if self.status.is_interrupted:
+            self.status.stop()  # even if the queue was to be drained
             return True
-        return self.stopping and self.disk is not None
+        return self.status.stopping and self.disk is not None
 
     # fatal errors
 
@@ -1000,7 +963,7 @@ class FsmRunner:
         Raises:
             FSMFailedError: Always.
         """
-        failure = fsm_failure(self.current_call, log, error)
+        failure = fsm_failure(self.status.current_call, log, error)
         failure.__cause__ = error  # The future's caller may look at it before it is raised.
         if future is not None:
             future.try_set_exception(failure)

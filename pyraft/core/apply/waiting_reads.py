@@ -10,6 +10,7 @@ from ...runtime.cpu_usage import UserCode
 from ...runtime.threads import Runtime
 from .applied import AppliedState
 from .events import READ_FUNCTION
+from .thread_status import ThreadStatus
 
 _FREE_SECONDS = 0.00005
 """The duration of a pass below which a timer would cost more than it saves."""
@@ -21,7 +22,7 @@ _MAX_PAUSE_SECONDS = 0.5
 class _Runner(Protocol):
     applied: AppliedState
     user_code: UserCode
-    stopping: bool
+    status: ThreadStatus
     retry_reads: Callable[[Sequence[RaftFuture[int]]], None]
 
     def can_read_at(self, index: int) -> bool: ...
@@ -68,7 +69,7 @@ class WaitingReads:
         self._read_at, self._due_at = index, None
         runner.user_code.enter(READ_FUNCTION)
         for attempt in list(self._attempts.values()):
-            if not runner.stopping:
+            if not runner.status.stopping:
                 attempt()
         runner.user_code.leave()
         self._passed_at = self._runtime.now()

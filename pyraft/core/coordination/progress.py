@@ -32,7 +32,7 @@ class ProgressMonitor:
         self._node = node
         self._on_sample = on_sample
         self._stopping = node.runtime.signal()
-        self._fsm_position, self._fsm_samples = node.fsm.position, 0
+        self._fsm_position, self._fsm_samples = node.fsm.status.position, 0
         self._commit_index, self._commit_samples = 0, 0
         self._persist_position: int | None = None
         self._persist_samples = 0
@@ -45,7 +45,7 @@ class ProgressMonitor:
     def problems(self) -> list[str]:
         """Describe the current stalls. Each ends at once with any progress. May be called from any thread."""
         node = self._node
-        problems = [self._fsm_problem] if node.fsm.is_stalled else []
+        problems = [self._fsm_problem] if node.fsm.status.is_stalled else []
         is_unchanged = node.state.commit_index == self._commit_index
         if is_unchanged and self._commit_samples >= _STALL_SAMPLES and node.leadership is not None:
             problems.append(self._commit_problem)
@@ -72,16 +72,16 @@ class ProgressMonitor:
 
     def _sample_fsm(self, stack: Callable[[], str]) -> None:
         fsm = self._node.fsm
-        position = fsm.position
-        has_work = fsm.is_busy or fsm.applied.index < self._node.state.commit_index
+        position = fsm.status.position
+        has_work = fsm.status.is_busy or fsm.applied.index < self._node.state.commit_index
         self._fsm_samples = (self._fsm_samples if position == self._fsm_position else 0) + has_work
         self._fsm_position = position
         if self._fsm_samples > _STALL_SAMPLES:
             self._fsm_problem = (
                 f"the state machine has made no progress for {(self._fsm_samples - 1) * _INTERVAL:.0f} s "
-                f"{fsm.describe_work()}: {self._locate(stack)}. Unblock that code, or restart this server"
+                f"{fsm.status.describe_work()}: {self._locate(stack)}. Unblock that code, or restart this server"
             )
-            fsm.stalled_at = position
+            fsm.status.mark_stalled(position)
 
     def _sample_persist(self, stack: Callable[[], str]) -> None:
         position = self._node.snapshots.persist_position

@@ -57,7 +57,7 @@ class SessionSupport:
         for this thread, or once the server stops.
         """
         node, seconds = self._node, _PLAIN_TIMEOUT
-        while not node.fsm.stopping:
+        while not node.fsm.status.stopping:
             leader, retry_at = node.state.leader, node.runtime.now() + _TIMEOUT
             members = {member.id: member for member in node.state.configuration.servers}
             if leader is not None:

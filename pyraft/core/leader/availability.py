@@ -57,7 +57,7 @@ def why_unfit(node: NodeContext, id: str, *, needs_majority: bool = False) -> Un
         if id in divergence.members and (divergence.has_majority or not (needs_majority or id == node.id)):
             return Unfit(str(divergence), has_diverged=True)
     if id == node.id:
-        return Unfit(f"the state machine of {name} is stalled") if node.fsm.is_stalled else None
+        return Unfit(f"the state machine of {name} is stalled") if node.fsm.status.is_stalled else None
     peer = None if leadership is None else leadership.peers.get(id)
     if peer is None:
         return Unfit(f"{name} has not responded")

@@ -316,7 +316,7 @@ class TrailingStateMachine:
             return is_leader_unfit  # Progress that cannot be compared counts only against an unfit leader.
         # A successor must be past the entry that blocks this server, so leadership never moves in a circle.
         # That may be any entry of the batch, and members divide the log into batches differently.
-        return index >= self._node.fsm.batch_end
+        return index >= self._node.fsm.status.batch_end
 
 
 def _responding_voters(node: NodeContext, leadership: Leadership) -> _Voters:

@@ -41,7 +41,7 @@ class Pacer:
         self._clock = node.runtime.measured
         self._resumed_at = self._unblocked_at = self._clock()
         self._progress_at = -inf
-        self._position = node.fsm.position
+        self._position = node.fsm.status.position
         self._credit = 0.0
 
     def give_way(self, size: int) -> None:
@@ -65,7 +65,7 @@ class Pacer:
             self.rested += self._resumed_at - now
 
     def _are_commands_moving(self, now: float) -> bool:
-        if (position := self._node.fsm.position) != self._position:
+        if (position := self._node.fsm.status.position) != self._position:
             self._position = position
             self._progress_at = self._unblocked_at = now
         if self._node.has_commands():

@@ -460,7 +460,7 @@ class Snapshotter:
         self._persist_steps += 1
         self._user_code.enter(PERSIST)
         fsm = self._node.fsm
-        self._pacer = Pacer(self._node, lambda: not (self._stop_requested or fsm.stops_at_capture))
+        self._pacer = Pacer(self._node, lambda: not (self._stop_requested or fsm.status.stops_at_capture))
         try:
             yield
         finally:
@@ -468,7 +468,7 @@ class Snapshotter:
 
     def _before_write(self, size: int) -> None:
         self._persist_steps += 1
-        if self._node.fsm.is_interrupted:
+        if self._node.fsm.status.is_interrupted:
             raise self._node.shut_down_error()
         self._pacer.give_way(size)
 

@@ -90,7 +90,7 @@ def test_short_snapshot_finishes_during_shutdown():
 
         def write(sink):
             entered.set()
-            eventually(lambda: member.raft._node.context.fsm.stopping, "the shutdown begins")
+            eventually(lambda: member.raft._node.context.fsm.status.stopping, "the shutdown begins")
             sink.write(b"x")
 
         snapshot_with(member, write)

@@ -120,7 +120,7 @@ PROGRESS = Suite(
         (
             "successor-hangs-on-the-same-entry",
             "core/leader/give_way.py",
-            "index >= self._node.fsm.batch_end",
+            "index >= self._node.fsm.status.batch_end",
             "True",
         ),
         (
@@ -129,7 +129,7 @@ PROGRESS = Suite(
             "else 0) + has_work",
             "else 0) + 1",
         ),
-        ("stuck-snapshot-is-not-reported", "core/coordination/progress.py", "fsm.is_busy or ", ""),
+        ("stuck-snapshot-is-not-reported", "core/coordination/progress.py", "fsm.status.is_busy or ", ""),
         ("idle-leader-is-stalled", "core/coordination/progress.py", " or not has_work:", ":"),
         ("diverged-leader-sends-its-snapshot", "core/leader/peers.py", "and not is_replaced:", "and False:"),
         ("diverged-leader-withholds-a-restore", "core/leader/peers.py", " and not is_replaced:", ":"),

@@ -91,8 +91,8 @@ MUTANTS = [
     Mutant(
         "only-first-log-chunk-applied",
         "core/apply/fsm_runner.py",
-        "        while self.applied.index < last and not self.stopping:\n            try:",
-        "        if self.applied.index < last and not self.stopping:\n            try:",
+        "        while self.applied.index < last and not self.status.stopping:\n            try:",
+        "        if self.applied.index < last and not self.status.stopping:\n            try:",
         "a backlog that needs several reads of the log is applied only in part",
     ),
     Mutant(

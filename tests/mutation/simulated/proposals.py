@@ -92,8 +92,8 @@ MUTANTS = [
     Mutant(
         "fsm-inbox-not-drained-at-shutdown",
         "core/apply/fsm_runner.py",
-        "            self.stopping = True\n            self._inbox.close(self._dispose)\n",
-        "            self.stopping = True\n",
+        "            self.status.stop()\n            self._inbox.close(self._dispose)\n",
+        "            self.status.stop()\n",
         "docs/design/threads.md: a thread that stops closes its inbox and disposes of the remaining events",
         threads=True,
     ),

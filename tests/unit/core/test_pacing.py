@@ -13,7 +13,7 @@ class Server:
     def __init__(self, is_busy=True, is_moving=True, wait_for_gil=0.0):
         self.time, self.is_busy, self.is_moving, self.wait_for_gil = 0.0, is_busy, is_moving, wait_for_gil
         self.runtime = SimpleNamespace(measured=lambda: self.time, signal=lambda: self)
-        self.fsm = self
+        self.fsm = self.status = self
 
     @property
     def position(self):

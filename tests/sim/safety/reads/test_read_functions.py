@@ -52,9 +52,9 @@ def test_slow_function_is_reported_and_an_expired_one_is_never_called(script, pa
     cluster.release("n1-fsm")
     behind = [raft.read(lambda: None), raft.read_index(TIMEOUT)]
     cluster.run(0.09)
-    assert warnings() == 0 and "read()" in runner.current_call
+    assert warnings() == 0 and "read()" in runner.status.current_call
     cluster.run(0.4)
-    assert warnings() == 1 and "read()" not in runner.current_call
+    assert warnings() == 1 and "read()" not in runner.status.current_call
     assert all(read.done() for read in (slow, *behind))
 
     running, expired = raft.read(dawdle, 0.07), raft.read(called.append, 0.07)
@@ -102,6 +102,6 @@ def test_each_function_of_a_batch_counts_as_progress(script):
     cluster = script(1, "lease")
     runner = cluster["n1"]._node.context.fsm
     cluster.hold("n1-read")
-    first, second = (cluster["n1"].read(lambda: runner.position) for _ in range(2))
+    first, second = (cluster["n1"].read(lambda: runner.status.position) for _ in range(2))
     cluster.release("n1-read")
     assert first.result(0) != second.result(0), "a busy state machine would look stuck"

@@ -1,0 +1,93 @@
+"""What the FSM thread is doing, and whether it must stop."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ...log import Log
+from ...runtime.cpu_usage import UserCode
+from .applied import AppliedState
+from .events import (
+    READ_FUNCTION,
+)
+
+
+class ThreadStatus:
+    """The state through which other threads watch and stop the FSM thread.
+
+    Attributes:
+        is_busy: Whether the thread is handling an event.
+        applying: The entries that are being applied.
+        steps: A count of the progress that the applied index does not show.
+        stopping: Whether nothing more may be applied.
+        stops_at_capture: Whether the thread exits after the next capture of the state, so that a final snapshot
+            covers every applied entry.
+        is_interrupted: Whether a shutdown has stopped waiting for ``restore`` and ``persist``.
+        is_abandoned: Whether the server has stopped without this thread, which must not write to the disk anymore.
+    """
+
+    def __init__(self, applied: AppliedState, user_code: UserCode) -> None:
+        self._applied = applied
+        self._user_code = user_code
+        self.is_busy = False
+        self.applying: Sequence[Log] = ()
+        self.steps = 0
+        self._started_index = 0  # the first command of the latest call of a batching or on-disk FSM
+        self._stalled_at: tuple[int, int, int] | None = None
+        self.stopping = False
+        self.stops_at_capture = False
+        self.is_interrupted = False
+        self.is_abandoned = False
+
+    # stopping
+
+    def stop(self) -> None:
+        self.stopping = True
+
+    def stop_at_capture(self) -> None:
+        self.stops_at_capture = True
+
+    def interrupt(self) -> None:
+        self.is_interrupted = True
+
+    def abandon(self) -> None:
+        self.is_abandoned = self.stopping = True
+
+    # progress
+
+    def step(self) -> None:
+        self.steps += 1
+
+    def start_call_at(self, index: int) -> None:
+        self._started_index = index
+
+    def mark_stalled(self, position: tuple[int, int, int]) -> None:
+        """Record that the progress thread has found the FSM thread stuck at ``position``."""
+        self._stalled_at = position
+
+    @property
+    def position(self) -> tuple[int, int, int]:
+        """A value that changes whenever the thread makes progress."""
+        return self._applied.index, self._started_index, self.steps
+
+    @property
+    def is_stalled(self) -> bool:
+        return self._stalled_at == self.position
+
+    @property
+    def batch_end(self) -> int:
+        """The last index of the batch that is being applied, but at least the first unapplied index."""
+        logs = self.applying
+        return max(logs[-1].index if logs else 0, self._applied.index + 1)
+
+    @property
+    def current_call(self) -> str:
+        """A description of the user code that is running on the FSM thread, for error messages."""
+        return self._user_code.name or "FSM.apply"
+
+    def describe_work(self) -> str:
+        """Return the call and the entry that the thread is working on."""
+        call = f"in {self.current_call} " if self._user_code.name else ""
+        if call and self.applying and self._user_code.name != READ_FUNCTION:
+            return f"{call}at entry {max(self._applied.index + 1, self._started_index)}"
+        return f"{call}after entry {self._applied.index}"
