@@ -110,7 +110,7 @@ class Leaderships:
             return None
         # An idle FSM thread would never remove a call for an index that it has applied already.
         if current.term != self._watched_term and fsm.applied.index < current.first_index:
-            withdraw = fsm.call_when_applied(current.first_index, self._waiters.notify)
+            withdraw = fsm.waits.call_when_applied(current.first_index, self._waiters.notify)
             current.ended.add_waker(withdraw)
             self._watched_term = current.term
         # Check ``alive`` last. Once the term has ended, the entry at that index may be another leader's.

@@ -97,7 +97,7 @@ def when_applied(node: Node, index: int, timeout: float | None) -> RaftFuture[No
             f"{node.id} did not apply index {index} in time (applied index: {fsm.applied.index})"
         )
 
-    future.add_waker(fsm.call_when_applied(index, partial(context.notifier.resolve_now, future)))
+    future.add_waker(fsm.waits.call_when_applied(index, partial(context.notifier.resolve_now, future)))
     node.reader.watch(future, deadline, timed_out)
     return future
 

@@ -540,7 +540,7 @@ class Node:
         self.context.leadership_changed.notify()
         self.context.leaderships.close()
         self.context.notifier.deregister_all()
-        self.context.fsm.wake_waiting()
+        self.context.fsm.waits.wake_all()
         self.context.fsm.unread_errors.close()
         self.context.log.info("stopped")
         if problem is None:

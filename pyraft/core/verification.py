@@ -342,7 +342,7 @@ class Verifier:
         fsm, expected = self._node.fsm, self._expected.get(token)
         if expected is None:
             return {"unchecked": "it restarted during the verification"}
-        fsm.wait_applied(index, max(deadline - self._runtime.now(), 0.0))
+        fsm.waits.wait_applied(index, max(deadline - self._runtime.now(), 0.0))
         applied = (
             fsm.applied.index
         )  # Read this first: the FSM thread sets it after it has handled the marker.

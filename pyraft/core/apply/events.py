@@ -11,7 +11,6 @@ from ...errors import RaftError
 from ...fsm import FSMSnapshot
 from ...futures import RaftFuture
 from ...log import Log
-from ...runtime.waiters import Waiters
 from ...snapshots.base import SnapshotMeta
 
 Futures = Sequence["RaftFuture[Any] | None"]
@@ -79,12 +78,3 @@ class Wake:
 
 class StopFsm:
     pass
-
-
-class IndexWaiters(Waiters):
-    """The threads that are waiting for one index to be applied.
-
-    ``callers`` is incremented before a thread starts to wait and decremented after it has finished.
-    """
-
-    callers = 0

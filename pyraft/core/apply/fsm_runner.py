@@ -45,13 +45,13 @@ from .events import (
     Capture,
     CapturedState,
     Committed,
-    IndexWaiters,
     ReadAt,
     Restore,
     StopFsm,
     Wake,
 )
 from .forwarded import ForwardedOutcomes
+from .index_waits import IndexWaits
 from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, exception_outcome
 from .pace import Pace
 from .replay import RecordFile, ReplayCheck
@@ -68,13 +68,6 @@ _log = logging.getLogger(__name__)
 DEFAULT_MAX_BATCH = Config().max_append_entries
 
 
-class _Callback:
-    """A function that ``Waiters`` calls in place of a signal."""
-
-    def __init__(self, call: Callable[[], None]) -> None:
-        self.set = call
-
-
 class FsmRunner:
     """The runner that applies committed entries to the FSM.
 
@@ -84,6 +77,7 @@ class FsmRunner:
         apply_pace: The same without the commit of an on-disk state, which takes as long for a small batch as for
             a large one.
         status: What the thread is doing, and whether it must stop.
+        waits: The threads and callbacks that wait for an index.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         unread_errors: The record of exceptions that commands raised.
@@ -155,9 +149,8 @@ class FsmRunner:
         self.replay = ReplayCheck(server_id, log, self.applied.outcomes, record, is_on_disk=disk is not None)
         self._fsm_log = log
         self.status = ThreadStatus(self.applied, self.user_code)
+        self.waits = IndexWaits(runtime, self.applied, self.status)
         self._on_progress = on_progress
-        self._awaited: dict[int, IndexWaiters] = {}  # waiting caller threads, by index
-        self._waiters_lock = runtime.lock()
         self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
 
@@ -219,56 +212,6 @@ class FsmRunner:
             and not self.status.stopping
         )
 
-    def wait_applied(self, index: int, timeout: float | None) -> bool:
-        """Block until ``index`` is applied, the FSM thread stops, or ``timeout`` seconds have passed.
-
-        For caller threads only. Raises the same errors as ``Waiters.wait_until``.
-
-        Returns:
-            False if the wait timed out, otherwise True.
-        """
-        waiters = self._join_waiters(index)
-        try:
-            return waiters.wait_until(lambda: self.applied.index >= index or self.status.stopping, timeout)
-        finally:
-            self._leave_waiters(index, waiters)
-
-    def call_when_applied(self, index: int, call: Callable[[], None]) -> Callable[[], None]:
-        """Call ``call`` at least once when ``index`` is applied, and return a function that withdraws it.
-
-        It runs on this thread or on the FSM thread, and must not block.
-        """
-        waiters = self._join_waiters(index)
-        signal = _Callback(lambda: call() if self.applied.index >= index else None)
-        waiters.signals.append(signal)
-        signal.set()
-
-        def withdraw() -> None:
-            waiters.remove(signal)
-            self._leave_waiters(index, waiters)
-
-        return withdraw
-
-    def _join_waiters(self, index: int) -> IndexWaiters:
-        new_waiters = IndexWaiters(self._runtime)
-        # Register before the first check of the condition, so that the FSM thread's wake-up cannot be missed.
-        with self._waiters_lock:
-            waiters = self._awaited.setdefault(index, new_waiters)
-            waiters.callers += 1
-        return waiters
-
-    def _leave_waiters(self, index: int, waiters: IndexWaiters) -> None:
-        with self._waiters_lock:
-            waiters.callers -= 1
-            if not waiters.callers:
-                self._awaited.pop(index, None)
-
-    def wake_waiting(self) -> None:
-        """Wake all threads in ``wait_applied`` so that they check their condition again."""
-        # Copy with list(), which is atomic. Building a tuple can let another thread run and modify the dict.
-        for waiters in list(self._awaited.values()):
-            waiters.notify()
-
     def capture(
         self, newer_than: int, callback: Callable[[CapturedState | RaftError], None], with_state: bool = True
     ) -> None:
@@ -322,7 +265,7 @@ class FsmRunner:
         self._dispose(self._batch)
         for read in list(self._reads):
             self._dispose(read)
-        self.wake_waiting()
+        self.waits.wake_all()
 
     # -- FSM thread --
 
@@ -363,8 +306,8 @@ class FsmRunner:
                 if self._reads:
                     self._finish_reads()
                 self._on_progress()
-                if self._awaited:
-                    self._wake_reached()
+                if self.waits.awaited:
+                    self.waits.wake_reached()
                 wake_at = self.waiting_reads.poll(self.applied.restored_index) if self.waiting_reads else None
                 # Drop the reference to the event's futures. An unretrieved exception is reported only when
                 # its future is collected, and the next event may be hours away.
@@ -380,20 +323,7 @@ class FsmRunner:
             self._dispose(self._batch)
             for read in self._reads:
                 self._dispose(read)
-            self.wake_waiting()
-
-    def _wake_reached(self) -> None:
-        """Wake only the threads whose index is applied. Waking the rest would only make them compete for the
-        GIL.
-        """
-        for index in list(self._awaited):
-            if index <= self.applied.index:
-                self._wake(index)
-
-    def _wake(self, index: int) -> None:
-        waiters = self._awaited.pop(index, None)
-        if waiters is not None:  # otherwise the last waiter has just left
-            waiters.notify()
+            self.waits.wake_all()
 
     # reads
 
@@ -489,7 +419,7 @@ class FsmRunner:
                     f"committed entry {self.applied.index + 1} is missing from the log. {REJOIN}"
                 ) from error
             self._apply(logs, None)
-            self._wake_reached()
+            self.waits.wake_reached()
 
     def _waits_for_snapshot(self, next_index: int) -> bool:
         """Return whether a pending snapshot replaces the unapplied entries before ``next_index``.
@@ -591,8 +521,8 @@ class FsmRunner:
             self.applied.index = log.index
             if not log.index & 63:  # report progress every 64 entries, so that a long batch frees capacity
                 self._on_progress()
-            if log.index in self._awaited:
-                self._wake(log.index)
+            if log.index in self.waits.awaited:
+                self.waits.wake(log.index)
             if error is not None:
                 self.unread_errors.record(log, error, future)
                 error = future = None  # break the cycle future -> error -> this frame -> future

@@ -313,7 +313,7 @@ class QuiescenceCheck:
         counters = {
             "bytes of queued commands": context.proposals.waiting_bytes,
             "bytes of queued requests": context._waiting_rpc_bytes,
-            "awaited entries": len(context.fsm._awaited),
+            "awaited entries": len(context.fsm.waits.awaited),
             "excess entries in memory": log._recent_count - sum([len(chunk.logs) for chunk in chunks]),
             "excess bytes of entries in memory": log._recent_size - sum([chunk.size for chunk in chunks]),
             **{

@@ -208,7 +208,7 @@ def test_timeouts_and_shutdown_do_not_wait_for_a_blocked_apply():
         fsm.gate.set()
     for future in raft.read(count, until=bool), raft.when_applied(index + 1):
         assert isinstance(future.exception(WAIT_TIMEOUT), RaftShutdownError)
-    assert not raft._node.context.fsm._awaited
+    assert not raft._node.context.fsm.waits.awaited
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])

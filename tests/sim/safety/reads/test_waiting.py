@@ -70,7 +70,7 @@ def test_term_that_ends_before_it_is_applied_leaves_nothing(script):
     cluster.hold("n2-fsm")
     cluster.elect("n2", "n3")
     cluster.elect("n3", "n1")
-    assert not cluster["n2"]._node.context.fsm._awaited
+    assert not cluster["n2"]._node.context.fsm.waits.awaited
     cluster.release("n2-fsm")
     assert not started
 
@@ -78,7 +78,7 @@ def test_term_that_ends_before_it_is_applied_leaves_nothing(script):
 def test_polling_an_idle_leader_accumulates_nothing(script):
     raft = script()["n1"]
     next(raft.leaderships())
-    assert not raft._node.context.fsm._awaited
+    assert not raft._node.context.fsm.waits.awaited
 
 
 def test_read_waits_across_an_election(script):
