@@ -29,7 +29,7 @@ from .core.apply.disk_fsm import DiskFsm
 from .core.apply.events import CapturedState
 from .core.apply.fsm_runner import FsmRunner
 from .core.apply.persist import write_snapshot
-from .core.apply.replay import RecordFile, ReplayCheck
+from .core.apply.replay import RecordFile
 from .core.rules.election import MAX_TERM, START_OF_LOG, HardState, LogPosition
 from .core.rules.log_checksum import unique_noop_data
 from .core.snapshot.disk_startup import check_not_on_disk, closed_on_failure, find_base, open_disk_state
@@ -432,13 +432,12 @@ def _apply_all(
     """
     from .store.formats.log_fit import misfit
 
+    record = None if directory is None else RecordFile(directory)
     runner = FsmRunner.for_replay(
-        runtime, config.local_id, fsm, log, restored, max_batch=config.max_append_entries
+        runtime, config.local_id, fsm, log, restored, max_batch=config.max_append_entries, record=record
     )
     is_comparable = True
-    if directory is not None:
-        record = RecordFile(directory)
-        runner.replay = ReplayCheck(config.local_id, log, runner.applied.outcomes, record, is_read_only=True)
+    if record is not None:
         with disk_errors(f"cannot read the recorded outcomes in {directory}"):
             is_comparable = bool(runner.replay.end) or not record.read()
     try:

@@ -113,7 +113,7 @@ class Verifier:
         self._is_stopped = False
         self._verdict_index = 0
         self._agreed_index = 0  # The latest index at which this process's state equaled that of the others.
-        node.fsm.on_marker = self._on_marker
+        node.fsm.steps.watch_markers(self._on_marker)
 
     def verify(self, timeout: float, may_forward: bool = True) -> RaftFuture[Verification]:
         """Start a verification, or ask the leader to. Never blocks."""

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 from ...core.apply.disk_fsm import DiskFsm
 from ...core.apply.fsm_runner import FsmRunner
-from ...core.apply.replay import RecordFile, ReplayCheck
+from ...core.apply.replay import RecordFile
 from ...core.snapshot.disk_startup import check_not_on_disk, open_disk_state
 from ...core.snapshot.startup import _restore, restore_newest, snapshot_position
 from ...core.state.node_log import NodeLog
@@ -239,12 +239,8 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
             start = restore_newest(state.snapshots, fsm, id, store)
         if start is not None and start.index < entries.snapshot.index:
             entries = NodeLog(store, snapshot_position(start), start.lineage)
-    runner = FsmRunner.for_replay(runtime, id, fsm, entries, start, disk)
     record = RecordFile(str(store.directory))
-    runner.replay = ReplayCheck(
-        id, entries, runner.applied.outcomes, record, is_on_disk=disk is not None, is_read_only=True
-    )
-    return runner
+    return FsmRunner.for_replay(runtime, id, fsm, entries, start, disk, record=record)
 
 
 def _copy_state(source: Path, opened: ExitStack) -> str:

@@ -16,7 +16,6 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from ...config import Config
-from ...configuration import decode_configuration
 from ...errors import (
     REJOIN,
     CorruptStoreError,
@@ -39,7 +38,8 @@ from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
 from .applied import AppliedState
 from .disk_fsm import DiskFsm, read_to_end
-from .errors import UnreadErrors, check_needs_no_sessions, fsm_failure, open_state, restore_failure
+from .entry_steps import EntrySteps
+from .errors import UnreadErrors, check_needs_no_sessions, open_state, restore_failure
 from .events import (
     ApplyUpTo,
     Capture,
@@ -78,6 +78,7 @@ class FsmRunner:
             a large one.
         status: What the thread is doing, and whether it must stop.
         waits: The threads and callbacks that wait for an index.
+        steps: The handling of configurations, markers and fatal errors.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         unread_errors: The record of exceptions that commands raised.
@@ -86,8 +87,6 @@ class FsmRunner:
         user_code: The user code that the thread is running.
         waiting_reads: The reads with a predicate, once there has been one.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
-        on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
-            raise.
         check_extensions: Called with each entry that has extensions, before its batch is applied. It stops the
             server by raising.
     """
@@ -104,6 +103,7 @@ class FsmRunner:
         disk: DiskFsm | None = None,
         record: RecordFile | None = None,
         max_batch: int = DEFAULT_MAX_BATCH,
+        is_record_read_only: bool = False,
     ) -> None:
         """Initialize the runner.
 
@@ -116,12 +116,12 @@ class FsmRunner:
             disk: The open state of an on-disk FSM.
             record: The file that keeps the outcomes between runs.
             max_batch: The maximum number of commands in one call of ``apply_batch``.
+            is_record_read_only: Whether the outcomes are only compared with ``record``.
         """
         self.pace = Pace(runtime.measured)
         self.apply_pace = self.pace if disk is None else Pace(runtime.measured)
         self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
         self.waiting_reads: WaitingReads | None = None
-        self.on_marker: Callable[[Log], None] = lambda log: None
         self.check_extensions: Callable[[Log], None] | None = None
         self.metrics = Metrics()
         self.unread_errors = UnreadErrors(server_id, self.metrics)
@@ -146,10 +146,18 @@ class FsmRunner:
         self._encode_result = self.capabilities.encode_result
         scheme = TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS
         self.applied = AppliedState(restored, scheme, replays_up_to=0 if disk else log.last.index)
-        self.replay = ReplayCheck(server_id, log, self.applied.outcomes, record, is_on_disk=disk is not None)
+        self.replay = ReplayCheck(
+            server_id,
+            log,
+            self.applied.outcomes,
+            record,
+            is_on_disk=disk is not None,
+            is_read_only=is_record_read_only,
+        )
         self._fsm_log = log
         self.status = ThreadStatus(self.applied, self.user_code)
         self.waits = IndexWaits(runtime, self.applied, self.status)
+        self.steps = EntrySteps(self.capabilities, self.applied, self.status, self.user_code, self.replay)
         self._on_progress = on_progress
         self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
@@ -163,10 +171,21 @@ class FsmRunner:
         start: SnapshotMeta | None,
         disk: DiskFsm | None = None,
         max_batch: int = DEFAULT_MAX_BATCH,
+        record: RecordFile | None = None,
     ) -> FsmRunner:
         """Return a runner without a thread or futures, whose caller applies entries with ``apply_up_to``."""
         return FsmRunner(
-            runtime, server_id, fsm, log, lambda: None, lambda *_: None, start, disk, max_batch=max_batch
+            runtime,
+            server_id,
+            fsm,
+            log,
+            lambda: None,
+            lambda *_: None,
+            start,
+            disk,
+            record,
+            max_batch,
+            is_record_read_only=True,
         )
 
     @property
@@ -454,7 +473,7 @@ class FsmRunner:
         if (
             0 < self.applied.index - before < len(self.status.applying)
         ):  # a shutdown has interrupted the batch
-            self._record_outcomes(self.status.applying[self.applied.index - before - 1])
+            self.steps.record_outcomes(self.status.applying[self.applied.index - before - 1])
         self.status.applying = ()
         self.applied.outcomes.advance(self.applied.index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied.index)
@@ -471,11 +490,6 @@ class FsmRunner:
                 f"{self.applied.index}. Keep the data directory and report a bug"
             )
         return logs, futures
-
-    def _record_outcomes(self, last: Log) -> None:
-        """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
-        if not self.status.is_abandoned:  # another server may be using the directory by now
-            self.replay.applied(self.applied.outcomes, self.status.applying, last)
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures, started_at: float) -> None:
         apply, encode = fsm.apply, self._encode_result
@@ -496,27 +510,25 @@ class FsmRunner:
                     result = apply(log)
                 except Exception as raised:
                     error = raised
-                    cause = self._fatal_cause(raised)
+                    cause = self.steps.fatal_cause(raised)
                     if cause is not None:
-                        self._fail(cause, log, future)
+                        self.steps.fail(cause, log, future)
                     self.applied.outcomes.add(log.index, exception_outcome(raised))
                 except BaseException as fatal:
-                    self._fail(fatal, log, future)
+                    self.steps.fail(fatal, log, future)
                 if encode is not None and error is None:  # before the caller can modify the result
                     self.applied.outcomes.add(log.index, encode(log, result))
                 user_code.name = None
             elif log.type is LogType.CONFIGURATION:
-                self._configuration_committed(log, future)
+                self.steps.configuration_committed(log, future)
             elif log.type is LogType.BARRIER and log.data:
-                self.user_code.enter("FSM.digest")
-                self.on_marker(log)
-                self.user_code.leave()
+                self.steps.marker_reached(log)
             if log is last or not log.index & 63:  # before the future resolves: the response reports the pace
                 now = self._runtime.measured()
                 self.pace.record(now - started_at, log.index - measured_index)
                 started_at, measured_index = now, log.index
                 if log is last:
-                    self._record_outcomes(log)
+                    self.steps.record_outcomes(log)
             self.applied.term = log.term
             self.applied.index = log.index
             if not log.index & 63:  # report progress every 64 entries, so that a long batch frees capacity
@@ -568,7 +580,7 @@ class FsmRunner:
         errors: dict[int, Exception],
     ) -> None:
         """Count the entries at the offsets from ``start`` to before ``end`` as applied, and resolve their futures."""
-        self._record_outcomes(logs[end - 1])
+        self.steps.record_outcomes(logs[end - 1])
         self.applied.advance(logs[end - 1])
         for offset in range(start, end):
             future = futures[offset]
@@ -603,13 +615,11 @@ class FsmRunner:
                 offset = self._apply_commands(logs, futures, offset, results, errors)
                 continue
             if log.type is LogType.CONFIGURATION:
-                self._configuration_committed(log, futures[offset])
+                self.steps.configuration_committed(log, futures[offset])
             elif log.type is LogType.BARRIER and log.data:
                 if offset > start:
                     break  # a digest sees only what is committed
-                self.user_code.enter("FSM.digest")
-                self.on_marker(log)
-                self.user_code.leave()
+                self.steps.marker_reached(log)
             results.append(None)
             offset += 1
         logs, futures, results = (), (), []  # see _apply_one_by_one
@@ -650,12 +660,12 @@ class FsmRunner:
                     failed.append((offset, result))
         results.extend(returned)
         for offset, error in failed:
-            cause = self._fatal_cause(error)
+            cause = self.steps.fatal_cause(error)
             if cause is not None:
                 # In memory, the earlier commands have taken effect. On disk, they are never committed.
                 if self.disk is None and offset > start:
                     self._publish(logs, futures, start, offset, results, errors)
-                self._fail(cause, logs[offset], futures[offset])
+                self.steps.fail(cause, logs[offset], futures[offset])
             errors[offset] = error
             if not is_recorded:
                 self.applied.outcomes.add(logs[offset].index, exception_outcome(error))
@@ -672,13 +682,13 @@ class FsmRunner:
             count = len(results)
         except BaseException as raised:
             if results is logs:
-                self._fail(raised, logs[0], futures[0])
+                self.steps.fail(raised, logs[0], futures[0])
             message = (
                 f"apply_batch() must return a list with one result per command, got {type(results).__name__}"
             )
-            self._fail(TypeError(message), logs[0], futures[0])
+            self.steps.fail(TypeError(message), logs[0], futures[0])
         if count != len(logs):
-            self._fail(
+            self.steps.fail(
                 ValueError(f"apply_batch() was given {len(logs)} commands and returned {count} results"),
                 logs[0],
                 futures[0],
@@ -705,22 +715,6 @@ class FsmRunner:
             return exception_outcome(result)
         assert self._encode_result is not None
         return self._encode_result(log, result)
-
-    # configurations
-
-    def _configuration_committed(self, log: Log, future: RaftFuture[Any] | None) -> None:
-        self.applied.set_configuration(decode_configuration(log.data), log.index)
-        try:
-            self._store_configuration()
-        except BaseException as raised:
-            self._fail(raised, log, future)
-
-    def _store_configuration(self) -> None:
-        store = self.capabilities.configuration_store
-        if store is not None:
-            self.user_code.enter("FSM.store_configuration")
-            store.store_configuration(self.applied.configuration_index, self.applied.configuration)
-            self.user_code.leave()
 
     # snapshots
 
@@ -849,7 +843,7 @@ class FsmRunner:
         disk = self.disk
         self.applied.set_configuration(meta.configuration, meta.configuration_index)
         try:
-            self._store_configuration()
+            self.steps.store_configuration()
         except BaseException as raised:
             raise restore_failure(meta, raised) from raised
         if disk is not None:
@@ -877,24 +871,3 @@ class FsmRunner:
             self.status.stop()  # even if the queue was to be drained
             return True
         return self.status.stopping and self.disk is not None
-
-    # fatal errors
-
-    def _fatal_cause(self, error: BaseException) -> BaseException | None:
-        """Return the exception that must stop the server after a command failed with ``error``, if any."""
-        try:
-            return error if not isinstance(error, Exception) or self._fsm.is_fatal(error) else None
-        except BaseException as raised:
-            return raised
-
-    def _fail(self, error: BaseException, log: Log, future: RaftFuture[Any] | None) -> None:
-        """Stop the server, because the FSM's state may no longer match the log.
-
-        Raises:
-            FSMFailedError: Always.
-        """
-        failure = fsm_failure(self.status.current_call, log, error)
-        failure.__cause__ = error  # The future's caller may look at it before it is raised.
-        if future is not None:
-            future.try_set_exception(failure)
-        raise failure from error

@@ -75,7 +75,7 @@ MUTANTS = [
     ),
     Mutant(
         "fatal-fsm-error-returned-as-result",
-        "core/apply/fsm_runner.py",
+        "core/apply/entry_steps.py",
         "or self._fsm.is_fatal(error) else None",
         "else None",
         "docs/design/state-machines.md: a nondeterministic FSM error stops the server",

@@ -1,0 +1,86 @@
+"""The steps that are the same whether commands are applied one by one or in batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ...configuration import decode_configuration
+from ...fsm import Capabilities
+from ...futures import RaftFuture
+from ...log import Log
+from ...runtime.cpu_usage import UserCode
+from .applied import AppliedState
+from .errors import fsm_failure
+from .replay import ReplayCheck
+from .thread_status import ThreadStatus
+
+
+class EntrySteps:
+    """The handling of configurations, markers, recorded outcomes and fatal errors. FSM thread only."""
+
+    def __init__(
+        self,
+        capabilities: Capabilities,
+        applied: AppliedState,
+        status: ThreadStatus,
+        user_code: UserCode,
+        replay: ReplayCheck,
+    ) -> None:
+        self._capabilities = capabilities
+        self._fsm = capabilities.fsm
+        self._applied = applied
+        self._status = status
+        self._user_code = user_code
+        self._replay = replay
+        self._on_marker: Callable[[Log], None] = lambda log: None
+
+    def watch_markers(self, on_marker: Callable[[Log], None]) -> None:
+        """Pass each barrier entry that has data to ``on_marker``, before the entry counts as applied.
+
+        Call this method before the thread starts. The function must not raise.
+        """
+        self._on_marker = on_marker
+
+    def marker_reached(self, log: Log) -> None:
+        self._user_code.enter("FSM.digest")
+        self._on_marker(log)
+        self._user_code.leave()
+
+    def configuration_committed(self, log: Log, future: RaftFuture[Any] | None) -> None:
+        self._applied.set_configuration(decode_configuration(log.data), log.index)
+        try:
+            self.store_configuration()
+        except BaseException as raised:
+            self.fail(raised, log, future)
+
+    def store_configuration(self) -> None:
+        store = self._capabilities.configuration_store
+        if store is not None:
+            self._user_code.enter("FSM.store_configuration")
+            store.store_configuration(self._applied.configuration_index, self._applied.configuration)
+            self._user_code.leave()
+
+    def record_outcomes(self, last: Log) -> None:
+        """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
+        if not self._status.is_abandoned:  # another server may be using the directory by now
+            self._replay.applied(self._applied.outcomes, self._status.applying, last)
+
+    def fatal_cause(self, error: BaseException) -> BaseException | None:
+        """Return the exception that must stop the server after a command failed with ``error``, if any."""
+        try:
+            return error if not isinstance(error, Exception) or self._fsm.is_fatal(error) else None
+        except BaseException as raised:
+            return raised
+
+    def fail(self, error: BaseException, log: Log, future: RaftFuture[Any] | None) -> None:
+        """Stop the server, because the FSM's state may no longer match the log.
+
+        Raises:
+            FSMFailedError: Always.
+        """
+        failure = fsm_failure(self._status.current_call, log, error)
+        failure.__cause__ = error  # The future's caller may look at it before it is raised.
+        if future is not None:
+            future.try_set_exception(failure)
+        raise failure from error
