@@ -39,7 +39,8 @@ def lease_read_index(node: NodeContext) -> int | None:
         return None
     # Check these last: a user restore may have started meanwhile, or the FSM may still hold the state of an
     # aborted one.
-    return commit if was_readable and leadership.is_readable and not node.fsm.has_staged_restore else None
+    is_readable = was_readable and leadership.is_readable and not node.fsm.snapshots.has_staged_restore
+    return commit if is_readable else None
 
 
 def leads_by_lease(node: NodeContext) -> bool:

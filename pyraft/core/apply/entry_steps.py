@@ -9,7 +9,6 @@ from ...configuration import decode_configuration
 from ...fsm import Capabilities
 from ...futures import RaftFuture
 from ...log import Log
-from ...runtime.cpu_usage import UserCode
 from .applied import AppliedState
 from .errors import fsm_failure
 from .replay import ReplayCheck
@@ -24,14 +23,13 @@ class EntrySteps:
         capabilities: Capabilities,
         applied: AppliedState,
         status: ThreadStatus,
-        user_code: UserCode,
         replay: ReplayCheck,
     ) -> None:
         self._capabilities = capabilities
         self._fsm = capabilities.fsm
         self._applied = applied
         self._status = status
-        self._user_code = user_code
+        self._user_code = status.user_code
         self._replay = replay
         self._on_marker: Callable[[Log], None] = lambda log: None
 

@@ -10,9 +10,7 @@ each must leave it consistent for the others whatever the user's code raises.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from ...config import Config
@@ -20,14 +18,11 @@ from ...errors import (
     REJOIN,
     CorruptStoreError,
     LogNotFoundError,
-    NodeFailedError,
-    NothingNewToSnapshotError,
     OutcomeUnknownError,
     RaftError,
     RaftShutdownError,
-    SnapshotFailedError,
 )
-from ...fsm import FSM, BatchingFSM, FSMSnapshot, capabilities_of
+from ...fsm import FSM, BatchingFSM, capabilities_of
 from ...futures import RaftFuture
 from ...log import COMMAND, Log, LogType
 from ...metrics import Metrics
@@ -37,9 +32,9 @@ from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
 from .applied import AppliedState
-from .disk_fsm import DiskFsm, read_to_end
+from .disk_fsm import DiskFsm
 from .entry_steps import EntrySteps
-from .errors import UnreadErrors, check_needs_no_sessions, open_state, restore_failure
+from .errors import UnreadErrors
 from .events import (
     ApplyUpTo,
     Capture,
@@ -51,19 +46,18 @@ from .events import (
     Wake,
 )
 from .forwarded import ForwardedOutcomes
+from .fsm_snapshots import FsmSnapshots
 from .index_waits import IndexWaits
 from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, exception_outcome
 from .pace import Pace
 from .replay import RecordFile, ReplayCheck
-from .staged_restore import RestoreDecision, StagedRestore
-from .stoppable import stoppable
+from .staged_restore import StagedRestore
 from .thread_status import ThreadStatus
 
 if TYPE_CHECKING:
     from .events import Futures
     from .waiting_reads import WaitingReads
 
-_log = logging.getLogger(__name__)
 
 DEFAULT_MAX_BATCH = Config().max_append_entries
 
@@ -79,6 +73,7 @@ class FsmRunner:
         status: What the thread is doing, and whether it must stop.
         waits: The threads and callbacks that wait for an index.
         steps: The handling of configurations, markers and fatal errors.
+        snapshots: The capturing and restoring of the state.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         unread_errors: The record of exceptions that commands raised.
@@ -128,10 +123,6 @@ class FsmRunner:
         self.forwarded = ForwardedOutcomes(runtime, self.unread_errors, fail)
         self._runtime = runtime
         self.user_code = UserCode()
-        # Two counters with one writer each instead of a flag: the snapshot thread may stage a restore before
-        # the FSM thread has finished the previous one.
-        self._stages_started = 0
-        self._stages_finished = 0
         self.failure: BaseException | None = None
         self._fail_futures = fail
         # The latest queued ApplyUpTo. Its target may be raised while no entries or restore are queued after
@@ -157,7 +148,18 @@ class FsmRunner:
         self._fsm_log = log
         self.status = ThreadStatus(self.applied, self.user_code)
         self.waits = IndexWaits(runtime, self.applied, self.status)
-        self.steps = EntrySteps(self.capabilities, self.applied, self.status, self.user_code, self.replay)
+        self.steps = EntrySteps(self.capabilities, self.applied, self.status, self.replay)
+        self.snapshots = FsmSnapshots(
+            runtime,
+            self.capabilities,
+            disk,
+            log,
+            self.applied,
+            self.status,
+            self.steps,
+            self.replay,
+            self.metrics,
+        )
         self._on_progress = on_progress
         self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
@@ -187,11 +189,6 @@ class FsmRunner:
             max_batch,
             is_record_read_only=True,
         )
-
-    @property
-    def has_staged_restore(self) -> bool:
-        """Whether the FSM may hold the state of a user restore that is neither accepted nor rolled back yet."""
-        return self._stages_finished != self._stages_started
 
     # -- called from other threads --
 
@@ -226,7 +223,7 @@ class FsmRunner:
         # records its index before it counts as finished.
         return (
             index <= self.applied.index
-            and not self.has_staged_restore
+            and not self.snapshots.has_staged_restore
             and max(self.applied.restored_index, self._fsm_log.snapshot.index) <= index
             and not self.status.stopping
         )
@@ -263,8 +260,7 @@ class FsmRunner:
     def stage(self, restore: StagedRestore) -> None:
         """Queue a staged restore. The FSM loads the snapshot and applies nothing until it is decided."""
         self._apply_request = None
-        # Count it before queueing it, because other threads read the FSM without going through the inbox.
-        self._stages_started += 1
+        self.snapshots.announce_staged_restore()
         self._inbox.put(restore)
 
     def stop(self, drain: bool = False) -> None:
@@ -305,13 +301,13 @@ class FsmRunner:
                 elif isinstance(event, ReadAt):
                     self._reads.append(event)
                 elif isinstance(event, Capture):
-                    self._capture(event)
+                    self.snapshots.capture(event)
                     if self.status.stops_at_capture and event.with_state:
                         return
                 elif isinstance(event, Restore):
-                    self._restore(event)
+                    self.snapshots.restore(event)
                 elif isinstance(event, StagedRestore):
-                    self._run_staged_restore(event)
+                    self.snapshots.run_staged_restore(event)
                 elif isinstance(event, ApplyUpTo):
                     event.taken = True
                     self.apply_up_to(event.target)
@@ -348,7 +344,7 @@ class FsmRunner:
 
     def _finish_reads(self) -> None:
         """Complete the reads whose index is applied, unless a restore is pending."""
-        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:
+        if self.snapshots.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:
             # Callers read the FSM on their own threads and could see the restored state, which may never be
             # committed.
             return
@@ -715,159 +711,3 @@ class FsmRunner:
             return exception_outcome(result)
         assert self._encode_result is not None
         return self._encode_result(log, result)
-
-    # snapshots
-
-    def _capture(self, event: Capture) -> None:
-        if self.applied.index <= event.newer_than:
-            event.callback(
-                NothingNewToSnapshotError(
-                    "nothing new to snapshot: no entries were applied since the snapshot at entry "
-                    f"{event.newer_than}"
-                )
-            )
-            return
-        self.user_code.enter("FSM.snapshot")
-        started_at = self._runtime.measured()
-        try:
-            state = self.user_code.call("FSM.snapshot", self._fsm.snapshot) if event.with_state else b""
-        except BaseException as raised:  # includes SystemExit: user code must not end this thread
-            error = SnapshotFailedError(
-                f"FSM.snapshot failed at entry {self.applied.index} with {raised!r}. The server keeps "
-                "running, but its log grows until a snapshot succeeds. Fix the FSM"
-            )
-            error.__cause__ = raised
-            event.callback(error)
-            return
-        finally:
-            self.user_code.leave()
-            if event.with_state:
-                self.metrics.capture_seconds.add(self._runtime.measured() - started_at)
-        if not isinstance(state, FSMSnapshot | bytes):
-            event.callback(
-                SnapshotFailedError(
-                    f"FSM.snapshot must return bytes or an FSMSnapshot, got {type(state).__name__}"
-                )
-            )
-            return
-        event.callback(
-            CapturedState(
-                state,
-                self.applied.index,
-                self.applied.term,
-                self.applied.configuration,
-                self.applied.configuration_index,
-            )
-        )
-
-    def _restore(self, event: Restore) -> None:
-        meta = event.meta
-        if meta.index <= self.applied.index or meta.index < self._fsm_log.snapshot.index:
-            # The snapshot is obsolete: the FSM is past it, or a newer one is queued and may have displaced
-            # it.
-            return
-        started_at = self._runtime.measured()
-        try:
-            source = open_state(event)
-        except NodeFailedError:
-            if self._fsm_log.snapshot.index > meta.index:  # it has become obsolete since the check above
-                return
-            raise
-        with self._staging():
-            if self._load(event, source):
-                self._install(meta)
-        self.user_code.leave()
-        if self.applied.index == meta.index:
-            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
-            _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
-
-    def _load(self, event: Restore, source: BinaryIO) -> bool:
-        """Pass the snapshot to the FSM, and return False if a shutdown may have interrupted it."""
-        is_on_disk = self.disk is not None
-        source = stoppable(source, self._is_stopping)
-        self.applied.mark_changed()
-        self.user_code.enter("FSM.restore")
-        try:
-            with source:
-                check_needs_no_sessions(self.capabilities, source)
-                self.user_code.call("FSM.restore", self._fsm.restore, source)
-                if is_on_disk and not read_to_end(source):
-                    open_state(event).close()  # the store verifies it now
-        except NodeFailedError:
-            raise
-        except BaseException as raised:
-            if self._is_stopping():
-                return False  # the next startup restores the snapshot
-            raise restore_failure(event.meta, raised) from raised
-        return not self._is_stopping()  # the FSM may have ignored the reader's error
-
-    def _run_staged_restore(self, restore: StagedRestore) -> None:
-        with self._staging():
-            self.applied.mark_changed()
-            self.user_code.enter("FSM.restore")
-            started_at = self._runtime.measured()
-            error = restore.load(self.capabilities, self.user_code, self._is_stopping)
-            self.user_code.leave()
-            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
-            restore.callback(error)
-            match restore.wait():
-                case RestoreDecision.KEPT:
-                    self._install(restore.meta)
-                case RestoreDecision.ROLLED_BACK:
-                    self._roll_back(restore)
-                    if self._is_stopping():
-                        return  # the state may be partial, so reads stay blocked
-                case RestoreDecision.STOPPED:
-                    # The state matches no log, so nothing may be applied to it. Closing an on-disk state
-                    # discards the backup.
-                    self.status.stop()
-                    return
-        self._stages_finished += 1
-
-    def _roll_back(self, restore: StagedRestore) -> None:
-        try:
-            if self.disk is None:
-                self.user_code.enter("FSM.restore")
-                restore.roll_back(self._fsm, self.user_code, self._is_stopping)
-            else:
-                self.user_code.enter("FSM.open")
-                self.disk.reopen(self.applied.index)
-        except NodeFailedError as failure:
-            restore.callback(failure)
-            raise
-        self.user_code.leave()
-        restore.callback(None)
-
-    def _install(self, meta: SnapshotMeta) -> None:
-        """Publish the position of the loaded snapshot ``meta``, once an on-disk state is committed and durable."""
-        disk = self.disk
-        self.applied.set_configuration(meta.configuration, meta.configuration_index)
-        try:
-            self.steps.store_configuration()
-        except BaseException as raised:
-            raise restore_failure(meta, raised) from raised
-        if disk is not None:
-            if self.status.is_abandoned:
-                return
-            self.user_code.enter("FSM.commit")
-            disk.commit(meta.index, meta.term, meta.lineage)
-            self.user_code.enter("FSM.sync")
-            disk.sync()
-            self.user_code.leave()
-        self.applied.announce_restore(meta)
-        if not self.status.is_abandoned:
-            self.replay.skip_to(meta.index)
-        self.applied.move_to(meta)
-        if disk is not None:
-            disk.on_installed(meta)
-
-    def _staging(self) -> AbstractContextManager[None]:
-        return nullcontext() if self.disk is None else self.disk.staging()
-
-    def _is_stopping(self) -> bool:
-        """Return whether a restore must end, in which case nothing more is applied, read or captured."""
-        self.status.step()  # a restore, which may take minutes, calls this for each read
-        if self.status.is_interrupted:
-            self.status.stop()  # even if the queue was to be drained
-            return True
-        return self.status.stopping and self.disk is not None

@@ -28,7 +28,7 @@ class ThreadStatus:
 
     def __init__(self, applied: AppliedState, user_code: UserCode) -> None:
         self._applied = applied
-        self._user_code = user_code
+        self.user_code = user_code
         self.is_busy = False
         self.applying: Sequence[Log] = ()
         self.steps = 0
@@ -83,11 +83,11 @@ class ThreadStatus:
     @property
     def current_call(self) -> str:
         """A description of the user code that is running on the FSM thread, for error messages."""
-        return self._user_code.name or "FSM.apply"
+        return self.user_code.name or "FSM.apply"
 
     def describe_work(self) -> str:
         """Return the call and the entry that the thread is working on."""
-        call = f"in {self.current_call} " if self._user_code.name else ""
-        if call and self.applying and self._user_code.name != READ_FUNCTION:
+        call = f"in {self.current_call} " if self.user_code.name else ""
+        if call and self.applying and self.user_code.name != READ_FUNCTION:
             return f"{call}at entry {max(self._applied.index + 1, self._started_index)}"
         return f"{call}after entry {self._applied.index}"

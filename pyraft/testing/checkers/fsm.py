@@ -82,7 +82,7 @@ class FsmChecker:
         seen.applied = index
         if server.raft is not None:
             context = server.raft._node.context
-            seen.restore_was_staged = context.fsm.has_staged_restore
+            seen.restore_was_staged = context.fsm.snapshots.has_staged_restore
             seen.pending_snapshot_index = context.state.log.snapshot.index
         seen.results[index] = result
         if len(seen.results) > _MAX_RESULTS:

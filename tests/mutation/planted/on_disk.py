@@ -34,14 +34,14 @@ DURABLE_STEPS = Suite(
         ),
         (
             "on-disk-install-without-sync",
-            "core/apply/fsm_runner.py",
-            '        self.user_code.enter("FSM.sync")\n        disk.sync()\n',
+            "core/apply/fsm_snapshots.py",
+            '        self._user_code.enter("FSM.sync")\n        disk.sync()\n',
             "",
         ),
         (
             "on-disk-rejected-backup-not-discarded",
-            "core/apply/fsm_runner.py",
-            "self.disk.reopen(self.applied.index)",
+            "core/apply/fsm_snapshots.py",
+            "self._disk.reopen(self._applied.index)",
             "pass",
         ),
         (

@@ -54,8 +54,8 @@ ORDER = Suite(
         ),
         (
             "order-install-published-before-sync",
-            "core/apply/fsm_runner.py",
-            '            self.user_code.enter("FSM.sync")\n',
+            "core/apply/fsm_snapshots.py",
+            '            self._user_code.enter("FSM.sync")\n',
             "            disk.on_installed(meta)\n",
         ),
         (

@@ -14,9 +14,9 @@ MUTANTS = [
     ),
     Mutant(
         "applied-index-published-before-restore",
-        "core/apply/fsm_runner.py",
-        '                self.user_code.call("FSM.restore", self._fsm.restore, source)\n',
-        "                self.applied.move_to(event.meta)\n                self._fsm.restore(source)\n",
+        "core/apply/fsm_snapshots.py",
+        '                self._user_code.call("FSM.restore", self._fsm.restore, source)\n',
+        "                self._applied.move_to(event.meta)\n                self._fsm.restore(source)\n",
         "dissertation §6.4, step 4: a read at the applied index must see the state at that index",
     ),
     Mutant(

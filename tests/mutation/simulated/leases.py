@@ -76,8 +76,7 @@ MUTANTS = [
     Mutant(
         "lease-read-before-first-commit",
         "core/read_lease.py",
-        "    return commit if was_readable and leadership.is_readable and not "
-        "node.fsm.has_staged_restore else None",
+        "    return commit if is_readable else None",
         "    return commit",
         "dissertation §6.4, step 1: a new leader may not know the commit index yet",
     ),

@@ -28,17 +28,17 @@ MUTANTS = [
     ),
     Mutant(
         "overtaken-restore-not-skipped",
-        "core/apply/fsm_runner.py",
-        "        if meta.index <= self.applied.index or meta.index < self._fsm_log.snapshot.index:\n",
-        "        if meta.index <= self.applied.index:\n",
+        "core/apply/fsm_snapshots.py",
+        "        if meta.index <= self._applied.index or meta.index < self._fsm_log.snapshot.index:\n",
+        "        if meta.index <= self._applied.index:\n",
         "the store may have deleted a snapshot that waited behind a slow restore",
     ),
     Mutant(
         "overtaken-restore-takes-newer-position",
-        "core/apply/fsm_runner.py",
-        "            self.applied.move_to(meta)\n",
-        "            self.applied.move_to(meta)\n"
-        "            self.applied.restored_index = self.applied.index = self._fsm_log.snapshot.index\n",
+        "core/apply/fsm_snapshots.py",
+        "            self._applied.move_to(meta)\n",
+        "            self._applied.move_to(meta)\n"
+        "            self._applied.restored_index = self._applied.index = self._fsm_log.snapshot.index\n",
         "the log may be based on a newer snapshot by the time a restore returns",
     ),
     Mutant(

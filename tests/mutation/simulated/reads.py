@@ -49,15 +49,15 @@ MUTANTS = [
     Mutant(
         "read-completes-during-staged-restore",
         "core/apply/fsm_runner.py",
-        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
+        "        if self.snapshots.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
         "        if self._fsm_log.snapshot.index > self.applied.index:\n",
         "docs/how-to/read-consistently.md: a read does not complete while a backup is being restored",
     ),
     Mutant(
         "read-completes-before-snapshot-restore",
         "core/apply/fsm_runner.py",
-        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
-        "        if self.has_staged_restore:\n",
+        "        if self.snapshots.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
+        "        if self.snapshots.has_staged_restore:\n",
         "docs/how-to/read-consistently.md: a leader's snapshot may be a backup that is never committed",
     ),
     Mutant(

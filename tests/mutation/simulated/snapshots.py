@@ -13,15 +13,15 @@ from .mutant import Mutant
 MUTANTS = [
     Mutant(
         "snapshot-index-off-by-one",
-        "core/apply/fsm_runner.py",
-        "state,\n                self.applied.index,\n                self.applied.term,",
-        "state, self.applied.index - 1, self.applied.term,",
+        "core/apply/fsm_snapshots.py",
+        "state,\n                self._applied.index,\n                self._applied.term,",
+        "state, self._applied.index - 1, self._applied.term,",
         "§7: the last included index is that of the last entry applied to the state",
     ),
     Mutant(
         "snapshot-labeled-with-last-log-entry",
-        "core/apply/fsm_runner.py",
-        "state,\n                self.applied.index,\n                self.applied.term,",
+        "core/apply/fsm_snapshots.py",
+        "state,\n                self._applied.index,\n                self._applied.term,",
         "state, self._fsm_log.last.index, self._fsm_log.last.term,",
         "§7: a snapshot covers only applied entries",
     ),
@@ -73,8 +73,8 @@ MUTANTS = [
     ),
     Mutant(
         "installed-snapshot-not-restored",
-        "core/apply/fsm_runner.py",
-        '                self.user_code.call("FSM.restore", self._fsm.restore, source)\n',
+        "core/apply/fsm_snapshots.py",
+        '                self._user_code.call("FSM.restore", self._fsm.restore, source)\n',
         "                source.read()\n",
         "Figure 13, step 8: the state machine is reset from the snapshot's contents",
     ),

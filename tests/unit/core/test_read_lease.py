@@ -183,7 +183,7 @@ def stage_restore(leading):
 
 def finish_restore(leading, trial):
     trial.keep()
-    leading.node.fsm._run_staged_restore(trial)
+    leading.node.fsm.snapshots.run_staged_restore(trial)
     leading.node.fsm.applied.index = leading.last
 
 
