@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Generator
 from functools import partial
 from typing import Any
 
-from ..core.apply.waiting_reads import WaitingReads
 from ..core.node import Node
 from ..core.read_index import StateRead, bind_fsm, require_value
 from ..errors import ConfigError, RaftError, ReadTimeoutError
@@ -45,10 +44,8 @@ class WaitingRead(RaftFuture[Any]):
         self._attempt()
         if self.done():
             return
-        node, runner = self._node, self._node.context.fsm
-        if runner.waiting_reads is None:
-            runner.waiting_reads = WaitingReads(self._runtime, runner)
-        runner.waiting_reads.add(self, self._attempt)
+        node = self._node
+        node.context.fsm.repeat_read(self, self._attempt)
         text = f"read timed out on {node.id}: the predicate has accepted no result"
         node.reader.watch(self, self._deadline, partial(ReadTimeoutError, text))
 

@@ -199,7 +199,7 @@ class Node:
             self.session_support.channel,
         )
         self.reader = ReadIndexThread(self.context)
-        self.context.fsm.retry_reads = self.reader.resubmit
+        self.context.fsm.reads.retry_with(self.reader.resubmit)
         self.context.on_new_leader.append(partial(self.reader.resubmit, ()))
         if disk is not None:
             self.context.checkpoints = Checkpointer(

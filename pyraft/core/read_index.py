@@ -162,7 +162,11 @@ class ReadIndexThread:
 
     def _try_complete(self, future: RaftFuture[Any], index: int) -> bool:
         """Resolve ``future`` on this thread if ``index`` is applied and no user code has to run."""
-        if isinstance(future, StateRead) or future.has_callbacks or not self._node.fsm.can_read_at(index):
+        if (
+            isinstance(future, StateRead)
+            or future.has_callbacks
+            or not self._node.fsm.reads.can_read_at(index)
+        ):
             return False
         self._node.notifier.resolve_now(future, index)  # A callback may have been added since the check.
         return True

@@ -292,7 +292,7 @@ def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
         s.s2.answer = confirms
         future = s.raft.read_index()
         runner = s.raft._node.context.fsm
-        eventually(lambda: runner._reads or future.done(), "the leader has responded")
+        eventually(lambda: runner.reads.pending or future.done(), "the leader has responded")
         assert not future.done()
 
         s.s2.sends(append_request(2, prev=(4, 2), logs=commands[-1:], commit=5))

@@ -50,13 +50,14 @@ from .fsm_snapshots import FsmSnapshots
 from .index_waits import IndexWaits
 from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, exception_outcome
 from .pace import Pace
+from .pending_reads import PendingReads
 from .replay import RecordFile, ReplayCheck
 from .staged_restore import StagedRestore
 from .thread_status import ThreadStatus
+from .waiting_reads import WaitingReads
 
 if TYPE_CHECKING:
     from .events import Futures
-    from .waiting_reads import WaitingReads
 
 
 DEFAULT_MAX_BATCH = Config().max_append_entries
@@ -74,6 +75,7 @@ class FsmRunner:
         waits: The threads and callbacks that wait for an index.
         steps: The handling of configurations, markers and fatal errors.
         snapshots: The capturing and restoring of the state.
+        reads: The confirmed reads that wait for their index.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         unread_errors: The record of exceptions that commands raised.
@@ -81,7 +83,6 @@ class FsmRunner:
         replay: The comparison of the commands' outcomes with those of earlier runs.
         user_code: The user code that the thread is running.
         waiting_reads: The reads with a predicate, once there has been one.
-        retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
         check_extensions: Called with each entry that has extensions, before its batch is applied. It stops the
             server by raising.
     """
@@ -115,7 +116,6 @@ class FsmRunner:
         """
         self.pace = Pace(runtime.measured)
         self.apply_pace = self.pace if disk is None else Pace(runtime.measured)
-        self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
         self.waiting_reads: WaitingReads | None = None
         self.check_extensions: Callable[[Log], None] | None = None
         self.metrics = Metrics()
@@ -160,8 +160,8 @@ class FsmRunner:
             self.replay,
             self.metrics,
         )
+        self.reads = PendingReads(log, self.applied, self.status, self.snapshots)
         self._on_progress = on_progress
-        self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
 
     @staticmethod
@@ -217,17 +217,6 @@ class FsmRunner:
         """Have the thread settle forwarded commands, after a change to one of their placements."""
         self._inbox.put(Wake())
 
-    def can_read_at(self, index: int) -> bool:
-        """Return whether a read at ``index`` may complete now. If not, ``read_at`` must decide."""
-        # The order matters: a restore is announced before it changes the applied index, and a staged restore
-        # records its index before it counts as finished.
-        return (
-            index <= self.applied.index
-            and not self.snapshots.has_staged_restore
-            and max(self.applied.restored_index, self._fsm_log.snapshot.index) <= index
-            and not self.status.stopping
-        )
-
     def capture(
         self, newer_than: int, callback: Callable[[CapturedState | RaftError], None], with_state: bool = True
     ) -> None:
@@ -278,7 +267,7 @@ class FsmRunner:
         self.status.abandon()
         self._inbox.close(self._dispose)
         self._dispose(self._batch)
-        for read in list(self._reads):
+        for read in list(self.reads.pending):
             self._dispose(read)
         self.waits.wake_all()
 
@@ -299,7 +288,7 @@ class FsmRunner:
                 if isinstance(event, Committed):
                     self._on_committed(event)
                 elif isinstance(event, ReadAt):
-                    self._reads.append(event)
+                    self.reads.pending.append(event)
                 elif isinstance(event, Capture):
                     self.snapshots.capture(event)
                     if self.status.stops_at_capture and event.with_state:
@@ -318,12 +307,12 @@ class FsmRunner:
                         LogPosition(self.applied.term, self.applied.index),
                         LogPosition(self.applied.restored_term, self.applied.restored_index),
                     )
-                if self._reads:
-                    self._finish_reads()
+                if self.reads.pending:
+                    self.reads.finish()
                 self._on_progress()
                 if self.waits.awaited:
                     self.waits.wake_reached()
-                wake_at = self.waiting_reads.poll(self.applied.restored_index) if self.waiting_reads else None
+                wake_at = self.waiting_reads.poll() if self.waiting_reads else None
                 # Drop the reference to the event's futures. An unretrieved exception is reported only when
                 # its future is collected, and the next event may be hours away.
                 del event
@@ -336,36 +325,15 @@ class FsmRunner:
             self.status.stop()
             self._inbox.close(self._dispose)
             self._dispose(self._batch)
-            for read in self._reads:
+            for read in self.reads.pending:
                 self._dispose(read)
             self.waits.wake_all()
 
-    # reads
-
-    def _finish_reads(self) -> None:
-        """Complete the reads whose index is applied, unless a restore is pending."""
-        if self.snapshots.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:
-            # Callers read the FSM on their own threads and could see the restored state, which may never be
-            # committed.
-            return
-        # Keep every read in self._reads until the loop ends, so that abandon() finds them if a callback gets
-        # stuck.
-        still_waiting = []
-        for read in self._reads:
-            if read.target < self.applied.restored_index:
-                # A restore has moved the state past the confirmed read index. If it was a user restore, the
-                # state may not be committed yet, so get a new read index from the leader.
-                self.retry_reads(read.futures)
-                continue
-            if read.target > self.applied.index:
-                still_waiting.append(read)
-                continue
-            for future in read.futures:
-                future.try_set_result(read.target)
-                self.status.step()
-        self._reads = still_waiting
-
-    # log entries
+    def repeat_read(self, future: RaftFuture[Any], attempt: Callable[[], None]) -> None:
+        """Call ``attempt``, which has just read the state, after changes of the state until ``future`` is done."""
+        if self.waiting_reads is None:
+            self.waiting_reads = WaitingReads(self._runtime, self.applied, self.status, self.reads, self.wake)
+        self.waiting_reads.add(future, attempt)
 
     def _dispose(self, event: Any) -> None:
         """Fail the futures or the callback of an event that will not be processed."""

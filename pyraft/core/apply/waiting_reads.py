@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any
 
 from ...futures import RaftFuture
-from ...runtime.cpu_usage import UserCode
 from ...runtime.threads import Runtime
 from .applied import AppliedState
 from .events import READ_FUNCTION
+from .pending_reads import PendingReads
 from .thread_status import ThreadStatus
 
 _FREE_SECONDS = 0.00005
@@ -19,23 +19,22 @@ _PAUSE_FACTOR = 4
 _MAX_PAUSE_SECONDS = 0.5
 
 
-class _Runner(Protocol):
-    applied: AppliedState
-    user_code: UserCode
-    status: ThreadStatus
-    retry_reads: Callable[[Sequence[RaftFuture[int]]], None]
-
-    def can_read_at(self, index: int) -> bool: ...
-
-    def wake(self) -> None: ...
-
-
 class WaitingReads:
     """The reads whose predicates have accepted no result yet. FSM thread only, but any thread may end a read."""
 
-    def __init__(self, runtime: Runtime, runner: _Runner) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        applied: AppliedState,
+        status: ThreadStatus,
+        reads: PendingReads,
+        wake: Callable[[], None],
+    ) -> None:
         self._runtime = runtime
-        self._runner = runner
+        self._applied = applied
+        self._status = status
+        self._reads = reads
+        self._wake = wake
         self._attempts: dict[int, Callable[[], None]] = {}
         self._read_at = 0  # Every read has seen this index.
         self._due_at: float | None = None
@@ -48,15 +47,15 @@ class WaitingReads:
     def add(self, future: RaftFuture[Any], attempt: Callable[[], None]) -> None:
         """Call ``attempt``, which has just read the state, after changes of the state until ``future`` is done."""
         if not self._attempts:
-            self._read_at, self._pass_seconds, self._due_at = self._runner.applied.index, 0.0, None
+            self._read_at, self._pass_seconds, self._due_at = self._applied.index, 0.0, None
         key = id(future)
         self._attempts[key] = attempt
         future.add_waker(lambda: self._attempts.__delitem__(key))
 
-    def poll(self, restored_at: int) -> float | None:
+    def poll(self) -> float | None:
         """Repeat the reads if that is due, and return when to call again if no event comes first."""
-        runner, index = self._runner, self._runner.applied.index
-        if index == self._read_at or not runner.can_read_at(index):
+        index, restored_at = self._applied.index, self._applied.restored_index
+        if index == self._read_at or not self._reads.can_read_at(index):
             return None
         if index == restored_at > self._confirmed:
             self._confirm(restored_at)
@@ -67,11 +66,11 @@ class WaitingReads:
         if now < self._due_at:
             return self._due_at
         self._read_at, self._due_at = index, None
-        runner.user_code.enter(READ_FUNCTION)
+        self._status.user_code.enter(READ_FUNCTION)
         for attempt in list(self._attempts.values()):
-            if not runner.status.stopping:
+            if not self._status.stopping:
                 attempt()
-        runner.user_code.leave()
+        self._status.user_code.leave()
         self._passed_at = self._runtime.now()
         self._pass_seconds = self._passed_at - now
         return None
@@ -89,10 +88,10 @@ class WaitingReads:
         def on_done(read: Any) -> None:
             if read.exception() is None:
                 self._confirmed = max(self._confirmed, read.result())
-                self._runner.wake()
+                self._wake()
 
         if self._asked_about != restored_at:
             self._asked_about = restored_at
             read: RaftFuture[int] = RaftFuture(self._runtime)
             read.add_done_callback(on_done)
-            self._runner.retry_reads([read])
+            self._reads.retry([read])

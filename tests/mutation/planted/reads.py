@@ -84,15 +84,15 @@ DIRECT_ROUNDS = Suite(
         ),
         (
             "direct-read-does-not-wait-for-apply",
-            "core/apply/fsm_runner.py",
-            "index <= self.applied.index\n            and not",
+            "core/apply/pending_reads.py",
+            "index <= self._applied.index\n            and not",
             "not",
         ),
         (
             "direct-read-completes-future-with-callbacks",
             "core/read_index.py",
-            " or future.has_callbacks or ",
-            " or ",
+            "            or future.has_callbacks\n",
+            "",
         ),
     ),
 )

@@ -84,8 +84,8 @@ MUTANTS = [
     Mutant(
         "current-batch-lost-at-shutdown",
         "core/apply/fsm_runner.py",
-        "            self._dispose(self._batch)\n            for read in self._reads:\n",
-        "            for read in self._reads:\n",
+        "            self._dispose(self._batch)\n            for read in self.reads.pending:\n",
+        "            for read in self.reads.pending:\n",
         "the futures of the batch that the FSM thread holds when it stops are never resolved",
         threads=True,
     ),

@@ -40,24 +40,24 @@ MUTANTS = [
     ),
     Mutant(
         "read-does-not-wait-for-apply",
-        "core/apply/fsm_runner.py",
-        "            if read.target > self.applied.index:\n                still_waiting.append(read)\n",
-        "            if read.target > self.applied.index + 1_000_000:\n"
+        "core/apply/pending_reads.py",
+        "            if read.target > self._applied.index:\n                still_waiting.append(read)\n",
+        "            if read.target > self._applied.index + 1_000_000:\n"
         "                still_waiting.append(read)\n",
         "dissertation §6.4, step 4: a read waits until the state machine has reached the read index",
     ),
     Mutant(
         "read-completes-during-staged-restore",
-        "core/apply/fsm_runner.py",
-        "        if self.snapshots.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
-        "        if self._fsm_log.snapshot.index > self.applied.index:\n",
+        "core/apply/pending_reads.py",
+        "        if self._snapshots.has_staged_restore or self._fsm_log.snapshot.index > self._applied.index:\n",
+        "        if self._fsm_log.snapshot.index > self._applied.index:\n",
         "docs/how-to/read-consistently.md: a read does not complete while a backup is being restored",
     ),
     Mutant(
         "read-completes-before-snapshot-restore",
-        "core/apply/fsm_runner.py",
-        "        if self.snapshots.has_staged_restore or self._fsm_log.snapshot.index > self.applied.index:\n",
-        "        if self.snapshots.has_staged_restore:\n",
+        "core/apply/pending_reads.py",
+        "        if self._snapshots.has_staged_restore or self._fsm_log.snapshot.index > self._applied.index:\n",
+        "        if self._snapshots.has_staged_restore:\n",
         "docs/how-to/read-consistently.md: a leader's snapshot may be a backup that is never committed",
     ),
     Mutant(
@@ -117,8 +117,8 @@ MUTANTS = [
     Mutant(
         "new-round-drops-waiting-reads",
         "core/apply/fsm_runner.py",
-        "                    self._reads.append(event)\n",
-        "                    self._reads = [event]\n",
+        "                    self.reads.pending.append(event)\n",
+        "                    self.reads.pending = [event]\n",
         "reads that wait for a lagging state machine are dropped when the next round is confirmed",
     ),
     Mutant(
@@ -130,9 +130,9 @@ MUTANTS = [
     ),
     Mutant(
         "reads-complete-at-oldest-index",
-        "core/apply/fsm_runner.py",
-        "            if read.target > self.applied.index:\n",
-        "            if self._reads[0].target > self.applied.index:\n",
+        "core/apply/pending_reads.py",
+        "            if read.target > self._applied.index:\n",
+        "            if self.pending[0].target > self._applied.index:\n",
         "on a lagging follower, reads of later rounds miss acknowledged writes",
     ),
     Mutant(

@@ -22,7 +22,7 @@ def test_completed_reads_and_idle_rounds_are_forgotten(script):
     assert cluster.read("n1", "read").is_done
     cluster.run(2 * ROUND_TIMEOUT)
     node = cluster["n1"]._node
-    assert not node.context.fsm._reads
+    assert not node.context.fsm.reads.pending
     assert not node.reader._watched
 
 
