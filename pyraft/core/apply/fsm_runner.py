@@ -4,8 +4,9 @@ The ``pyraft-<id>-fsm`` thread applies entries in log order and exactly once, an
 snapshot replaces them. It also resolves the futures of commands, barriers and quorum-confirmed reads, because
 only this thread knows their outcome and when it is reached.
 
-Applying, reading, capturing and restoring are in one class because they all depend on the applied index, and
-each must leave it consistent for the others whatever the user's code raises.
+The runner takes an event, applies the entries, and resolves their futures. Its other jobs belong to parts that
+own their state and do not refer back to it. Only the runner assigns to their attributes, where a method would
+cost a call per command.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from ...errors import (
     RaftError,
     RaftShutdownError,
 )
-from ...fsm import FSM, BatchingFSM, capabilities_of
+from ...fsm import FSM, capabilities_of
 from ...futures import RaftFuture
 from ...log import COMMAND, Log, LogType
 from ...metrics import Metrics
@@ -32,19 +33,11 @@ from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
 from .applied import AppliedState
+from .batches import BatchApplier
 from .disk_fsm import DiskFsm
 from .entry_steps import EntrySteps
 from .errors import UnreadErrors
-from .events import (
-    ApplyUpTo,
-    Capture,
-    CapturedState,
-    Committed,
-    ReadAt,
-    Restore,
-    StopFsm,
-    Wake,
-)
+from .events import ApplyUpTo, Capture, CapturedState, Committed, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
 from .fsm_snapshots import FsmSnapshots
 from .index_waits import IndexWaits
@@ -129,13 +122,11 @@ class FsmRunner:
         # it.
         self._apply_request: ApplyUpTo | None = None
         self._inbox: Inbox = runtime.inbox(f"{server_id}-fsm")
-        self._fsm = fsm
         self.disk = disk
-        self.capabilities = capabilities_of(fsm)
-        self._batching = self.capabilities.batching
-        self._max_batch = max_batch
-        self._encode_result = self.capabilities.encode_result
-        scheme = TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS
+        self.capabilities = capabilities = capabilities_of(fsm)
+        scheme = (
+            TYPED_RESULTS if capabilities.schema else RESULTS if capabilities.encode_result else EXCEPTIONS
+        )
         self.applied = AppliedState(restored, scheme, replays_up_to=0 if disk else log.last.index)
         self.replay = ReplayCheck(
             server_id,
@@ -148,10 +139,10 @@ class FsmRunner:
         self._fsm_log = log
         self.status = ThreadStatus(self.applied, self.user_code)
         self.waits = IndexWaits(runtime, self.applied, self.status)
-        self.steps = EntrySteps(self.capabilities, self.applied, self.status, self.replay)
+        self.steps = EntrySteps(capabilities, self.applied, self.status, self.replay)
         self.snapshots = FsmSnapshots(
             runtime,
-            self.capabilities,
+            capabilities,
             disk,
             log,
             self.applied,
@@ -161,6 +152,20 @@ class FsmRunner:
             self.metrics,
         )
         self.reads = PendingReads(log, self.applied, self.status, self.snapshots)
+        self._batches = BatchApplier(
+            runtime,
+            capabilities,
+            disk,
+            log,
+            self.applied,
+            self.status,
+            self.steps,
+            self.unread_errors,
+            self.pace,
+            self.apply_pace,
+            on_progress,
+            max_batch,
+        )
         self._on_progress = on_progress
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
 
@@ -429,10 +434,10 @@ class FsmRunner:
         if not self.applied.has_changed and any(log.type is COMMAND for log in logs):
             self.applied.mark_changed()
         started_at = self._runtime.measured()
-        if self.disk is None and self._batching is None:
-            self._apply_one_by_one(self._fsm, logs, futures, started_at)
+        if self.disk is None and self.capabilities.batching is None:
+            self._apply_one_by_one(self.capabilities.fsm, logs, futures, started_at)
         else:
-            self._apply_and_commit(logs, futures)
+            self._batches.apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
         if (
             0 < self.applied.index - before < len(self.status.applying)
@@ -456,7 +461,7 @@ class FsmRunner:
         return logs, futures
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures, started_at: float) -> None:
-        apply, encode = fsm.apply, self._encode_result
+        apply, encode = fsm.apply, self.capabilities.encode_result
         user_code = self.user_code
         last = logs[-1] if logs else None
         measured_index = self.applied.index
@@ -505,177 +510,3 @@ class FsmRunner:
             elif future is not None:
                 future.try_set_result(result)
         del pairs  # it still references the last future
-
-    # batching and on-disk state machines
-
-    def _apply_and_commit(self, logs: Sequence[Log], futures: Futures) -> None:
-        """Apply ``logs`` and commit an on-disk state. Results and the applied index are published only afterward."""
-        disk, start = self.disk, 0
-        while start < len(logs) and not self.status.stopping:
-            results: list[Any] = []
-            errors: dict[int, Exception] = {}
-            started_at = self._runtime.measured()
-            end = self._apply_uncommitted(logs, futures, start, results, errors)
-            if end == start:
-                return
-            self.apply_pace.record(self._runtime.measured() - started_at, end - start)
-            if disk is not None:
-                if self.status.is_abandoned:  # another server may be using the directory by now
-                    return
-                last = logs[end - 1]
-                self.user_code.enter("FSM.commit")
-                mark = self._fsm_log.checksum.encode_mark(LogPosition(last.term, last.index))
-                disk.commit(last.index, last.term, mark)
-                self.user_code.leave()
-                self.pace.record(self._runtime.measured() - started_at, end - start)
-            self._publish(logs, futures, start, end, results, errors)
-            if disk is not None:
-                self._on_progress()
-            start = end
-        logs, futures, results = (), (), []  # see _apply_one_by_one
-
-    def _publish(
-        self,
-        logs: Sequence[Log],
-        futures: Futures,
-        start: int,
-        end: int,
-        results: list[Any],
-        errors: dict[int, Exception],
-    ) -> None:
-        """Count the entries at the offsets from ``start`` to before ``end`` as applied, and resolve their futures."""
-        self.steps.record_outcomes(logs[end - 1])
-        self.applied.advance(logs[end - 1])
-        for offset in range(start, end):
-            future = futures[offset]
-            if errors and offset in errors:
-                self.unread_errors.record(logs[offset], errors.pop(offset), future)
-            elif future is not None:
-                future.try_set_result(results[offset - start])
-        logs, futures, results, future = (), (), [], None  # see _apply_one_by_one
-
-    def _apply_uncommitted(
-        self,
-        logs: Sequence[Log],
-        futures: Futures,
-        start: int,
-        results: list[Any],
-        errors: dict[int, Exception],
-    ) -> int:
-        """Apply the entries from offset ``start`` that are published together, and return the offset reached.
-
-        Args:
-            results: Receives one item for each entry.
-            errors: Receives the exceptions of the commands, by offset.
-        """
-        offset, needs_commit_before = start, self.capabilities.needs_commit_before
-        while offset < len(logs) and not self.status.stopping:
-            if offset > start and self.disk is None:
-                break  # without a commit to share, no result waits for a later call, which may block or fail
-            log = logs[offset]
-            if log.type is COMMAND:
-                if offset > start and needs_commit_before is not None and needs_commit_before(log):
-                    break
-                offset = self._apply_commands(logs, futures, offset, results, errors)
-                continue
-            if log.type is LogType.CONFIGURATION:
-                self.steps.configuration_committed(log, futures[offset])
-            elif log.type is LogType.BARRIER and log.data:
-                if offset > start:
-                    break  # a digest sees only what is committed
-                self.steps.marker_reached(log)
-            results.append(None)
-            offset += 1
-        logs, futures, results = (), (), []  # see _apply_one_by_one
-        return offset
-
-    def _apply_commands(
-        self,
-        logs: Sequence[Log],
-        futures: Futures,
-        start: int,
-        results: list[Any],
-        errors: dict[int, Exception],
-    ) -> int:
-        """Apply the command at ``start``, and those that follow if the FSM takes batches, without a commit."""
-        self.status.start_call_at(logs[start].index)
-        end, is_recorded = start + 1, False
-        failed: list[tuple[int, Any]] = []
-        if self._batching is None:
-            self.user_code.enter("FSM.apply")
-            returned: Any = [None]
-            try:
-                returned[0] = self._fsm.apply(logs[start])
-            except BaseException as raised:
-                failed.append((start, raised))
-            if self._encode_result is not None and not failed:
-                self.applied.outcomes.add(logs[start].index, self._encode_result(logs[start], returned[0]))
-        else:
-            needs_commit_before = self.capabilities.needs_commit_before
-            limit = min(len(logs), start + self._max_batch)
-            while end < limit and logs[end].type is COMMAND:
-                if needs_commit_before is not None and needs_commit_before(logs[end]):
-                    break
-                end += 1
-            returned = self._call_apply_batch(self._batching, logs[start:end], futures[start:end])
-            is_recorded = self._record_batch(logs[start:end], returned)
-            for offset, result in enumerate(returned, start):
-                if isinstance(result, BaseException):
-                    failed.append((offset, result))
-        results.extend(returned)
-        for offset, error in failed:
-            cause = self.steps.fatal_cause(error)
-            if cause is not None:
-                # In memory, the earlier commands have taken effect. On disk, they are never committed.
-                if self.disk is None and offset > start:
-                    self._publish(logs, futures, start, offset, results, errors)
-                self.steps.fail(cause, logs[offset], futures[offset])
-            errors[offset] = error
-            if not is_recorded:
-                self.applied.outcomes.add(logs[offset].index, exception_outcome(error))
-        self.user_code.leave()
-        logs, futures, results, failed = (), (), [], []  # see _apply_one_by_one
-        returned = result = error = None
-        return end
-
-    def _call_apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> Any:
-        self.user_code.enter("FSM.apply_batch")
-        results: Any = logs  # a sentinel until apply_batch() returns
-        try:
-            results = fsm.apply_batch(logs)
-            count = len(results)
-        except BaseException as raised:
-            if results is logs:
-                self.steps.fail(raised, logs[0], futures[0])
-            message = (
-                f"apply_batch() must return a list with one result per command, got {type(results).__name__}"
-            )
-            self.steps.fail(TypeError(message), logs[0], futures[0])
-        if count != len(logs):
-            self.steps.fail(
-                ValueError(f"apply_batch() was given {len(logs)} commands and returned {count} results"),
-                logs[0],
-                futures[0],
-            )
-        try:
-            return results
-        finally:
-            del logs, futures, results  # see _apply_one_by_one
-
-    def _record_batch(self, logs: Sequence[Log], results: Any) -> bool:
-        """Record all outcomes of a batch and return True, unless the FSM cannot encode its results."""
-        if self._encode_result is None:
-            return False
-        encode_batch = self.capabilities.encode_batch
-        if encode_batch is None:
-            encoded: Sequence[bytes] = list(map(self._outcome, logs, results))
-        else:
-            encoded = encode_batch(logs, results, self._outcome)
-        self.applied.outcomes.add_batch(logs[0].index, encoded)
-        return True
-
-    def _outcome(self, log: Log, result: Any) -> Any:
-        if isinstance(result, BaseException):
-            return exception_outcome(result)
-        assert self._encode_result is not None
-        return self._encode_result(log, result)

@@ -22,15 +22,15 @@ DURABLE_STEPS = Suite(
         ),
         (
             "on-disk-position-of-first-entry",
-            "core/apply/fsm_runner.py",
+            "core/apply/batches.py",
             "disk.commit(last.index, last.term, mark)",
             'disk.commit(logs[start].index, logs[start].term, b"")',
         ),
         (
             "on-disk-applied-before-commit",
-            "core/apply/fsm_runner.py",
+            "core/apply/batches.py",
             "            last = logs[end - 1]\n",
-            "            last = logs[end - 1]\n            self.applied.index = last.index\n",
+            "            last = logs[end - 1]\n            self._applied.index = last.index\n",
         ),
         (
             "on-disk-install-without-sync",

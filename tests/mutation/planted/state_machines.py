@@ -163,8 +163,8 @@ OUTCOMES = Suite(
     (
         (
             "batch-exception-not-compared",
-            "core/apply/fsm_runner.py",
-            "                    self.applied.outcomes.add(logs[offset].index, exception_outcome(error))\n",
+            "core/apply/batches.py",
+            "                    self._applied.outcomes.add(logs[offset].index, exception_outcome(error))\n",
             "                    pass\n",
         ),
         (
