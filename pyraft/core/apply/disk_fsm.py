@@ -55,6 +55,9 @@ class DiskFsm:
         self._inode = 0
         self._failure: FSMFailedError | None = None
 
+    def watch_installs(self, on_installed: Callable[[SnapshotMeta], None]) -> None:
+        self.on_installed = on_installed
+
     def open(self) -> StatePosition:
         """Open the state and return its position, whose index is 0 if the state is new.
 

@@ -16,7 +16,11 @@ from .thread_status import ThreadStatus
 
 
 class EntrySteps:
-    """The handling of configurations, markers, recorded outcomes and fatal errors. FSM thread only."""
+    """The handling of configurations, markers, recorded outcomes and fatal errors. FSM thread only.
+
+    Attributes:
+        check_extensions: Called with each entry that has extensions, before its batch is applied.
+    """
 
     def __init__(
         self,
@@ -32,6 +36,11 @@ class EntrySteps:
         self._user_code = status.user_code
         self._replay = replay
         self._on_marker: Callable[[Log], None] = lambda log: None
+        self.check_extensions: Callable[[Log], None] | None = None
+
+    def guard_extensions(self, check: Callable[[Log], None]) -> None:
+        """Set ``check_extensions`` before the thread starts. The function stops the server by raising."""
+        self.check_extensions = check
 
     def watch_markers(self, on_marker: Callable[[Log], None]) -> None:
         """Pass each barrier entry that has data to ``on_marker``, before the entry counts as applied.

@@ -76,8 +76,6 @@ class FsmRunner:
         replay: The comparison of the commands' outcomes with those of earlier runs.
         user_code: The user code that the thread is running.
         waiting_reads: The reads with a predicate, once there has been one.
-        check_extensions: Called with each entry that has extensions, before its batch is applied. It stops the
-            server by raising.
     """
 
     def __init__(
@@ -110,7 +108,6 @@ class FsmRunner:
         self.pace = Pace(runtime.measured)
         self.apply_pace = self.pace if disk is None else Pace(runtime.measured)
         self.waiting_reads: WaitingReads | None = None
-        self.check_extensions: Callable[[Log], None] | None = None
         self.metrics = Metrics()
         self.unread_errors = UnreadErrors(server_id, self.metrics)
         self.forwarded = ForwardedOutcomes(runtime, self.unread_errors, fail)
@@ -424,10 +421,10 @@ class FsmRunner:
         before = self.applied.index
         if logs[0].index != before + 1:
             logs, futures = self._skip_applied(logs, futures)
-        if self.check_extensions is not None:
+        if self.steps.check_extensions is not None:
             for log in logs:
                 if log.extensions:
-                    self.check_extensions(log)
+                    self.steps.check_extensions(log)
         if self.forwarded.placements and logs:
             futures = self.forwarded.add_futures(logs, futures)
         self.status.applying = logs

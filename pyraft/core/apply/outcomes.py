@@ -99,6 +99,12 @@ class OutcomeHistory:
             self._sums = sums = _thin(sums)
             self._add_index, self._add_total = sums.indexes.append, sums.totals.append
 
+    def mark_compared(self, index: int) -> None:
+        self.compared = max(self.compared, index)
+
+    def mark_settled(self, index: int) -> None:
+        self.settled = index
+
     def extent(self) -> Extent:
         sums = self._sums
         recent = max(len(sums.indexes) - EXACT_OUTCOMES, 0)

@@ -87,7 +87,7 @@ class OutcomeCheck:
         digests = [history.digest(after, last) for after, last in pairwise(bounds)]
         if digests and None not in digests and scheme == history.scheme:
             self.note_gap(leader, history.compared, bounds[0])
-            history.compared = max(history.compared, bounds[-1])
+            history.mark_compared(bounds[-1])
         if disputes or self.disputes:
             with self._lock:
                 # Replace the leader's record of this server, which may predate its rebuild.
@@ -130,7 +130,7 @@ class OutcomeCheck:
             and id in equal
             and all(set(d.members) <= set(equal) if d.agreed is None else has_witness for d in own)
         ):
-            self._node.fsm.applied.outcomes.settled = index
+            self._node.fsm.applied.outcomes.mark_settled(index)
 
     def _with_own_digests(self, disputes: Iterable[Dispute], is_comparable: bool = True) -> Disputes:
         id = self._node.id

@@ -59,7 +59,7 @@ class Checkpointer(Snapshotter):
             None  # when the next step of a compaction is due; set by the main thread
         )
         self._last_at_step: int | None = None  # the log's last index at the previous step; main thread only
-        disk.on_installed = self._publish
+        disk.watch_installs(self._publish)
 
     # -- called from other threads --
 
