@@ -40,14 +40,14 @@ from .errors import UnreadErrors
 from .events import ApplyUpTo, Capture, CapturedState, Committed, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
 from .fsm_snapshots import FsmSnapshots
-from .index_waits import IndexWaits
 from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, exception_outcome
 from .pace import Pace
-from .pending_reads import PendingReads
 from .replay import RecordFile, ReplayCheck
 from .staged_restore import StagedRestore
 from .thread_status import ThreadStatus
-from .waiting_reads import WaitingReads
+from .waiting.index_waits import IndexWaits
+from .waiting.pending_reads import PendingReads
+from .waiting.waiting_reads import WaitingReads
 
 if TYPE_CHECKING:
     from .events import Futures

@@ -84,7 +84,7 @@ DIRECT_ROUNDS = Suite(
         ),
         (
             "direct-read-does-not-wait-for-apply",
-            "core/apply/pending_reads.py",
+            "core/apply/waiting/pending_reads.py",
             "index <= self._applied.index\n            and not",
             "not",
         ),

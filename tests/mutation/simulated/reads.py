@@ -40,7 +40,7 @@ MUTANTS = [
     ),
     Mutant(
         "read-does-not-wait-for-apply",
-        "core/apply/pending_reads.py",
+        "core/apply/waiting/pending_reads.py",
         "            if read.target > self._applied.index:\n                still_waiting.append(read)\n",
         "            if read.target > self._applied.index + 1_000_000:\n"
         "                still_waiting.append(read)\n",
@@ -48,14 +48,14 @@ MUTANTS = [
     ),
     Mutant(
         "read-completes-during-staged-restore",
-        "core/apply/pending_reads.py",
+        "core/apply/waiting/pending_reads.py",
         "        if self._snapshots.has_staged_restore or self._fsm_log.snapshot.index > self._applied.index:\n",
         "        if self._fsm_log.snapshot.index > self._applied.index:\n",
         "docs/how-to/read-consistently.md: a read does not complete while a backup is being restored",
     ),
     Mutant(
         "read-completes-before-snapshot-restore",
-        "core/apply/pending_reads.py",
+        "core/apply/waiting/pending_reads.py",
         "        if self._snapshots.has_staged_restore or self._fsm_log.snapshot.index > self._applied.index:\n",
         "        if self._snapshots.has_staged_restore:\n",
         "docs/how-to/read-consistently.md: a leader's snapshot may be a backup that is never committed",
@@ -130,7 +130,7 @@ MUTANTS = [
     ),
     Mutant(
         "reads-complete-at-oldest-index",
-        "core/apply/pending_reads.py",
+        "core/apply/waiting/pending_reads.py",
         "            if read.target > self._applied.index:\n",
         "            if self.pending[0].target > self._applied.index:\n",
         "on a lagging follower, reads of later rounds miss acknowledged writes",

@@ -28,14 +28,14 @@ MUTANTS = (
     ),
     Mutant(
         "waiting-read-sees-uncommitted-restore",
-        "core/apply/waiting_reads.py",
+        "core/apply/waiting/waiting_reads.py",
         "if index == restored_at > self._confirmed:",
         "if False:",
         "a user restore may never be committed",
     ),
     Mutant(
         "deferred-reads-without-timer",
-        "core/apply/waiting_reads.py",
+        "core/apply/waiting/waiting_reads.py",
         "            return self._due_at\n",
         "            return None\n",
         "no further event may arrive after the last command",

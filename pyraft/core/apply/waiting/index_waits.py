@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...runtime.threads import Runtime
-from ...runtime.waiters import Waiters
-from .applied import AppliedState
-from .thread_status import ThreadStatus
+from ....runtime.threads import Runtime
+from ....runtime.waiters import Waiters
+from ..applied import AppliedState
+from ..thread_status import ThreadStatus
 
 
 class _Callback:

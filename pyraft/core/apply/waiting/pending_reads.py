@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ...futures import RaftFuture
-from ..state.node_log import NodeLog
-from .applied import AppliedState
-from .events import (
+from ....futures import RaftFuture
+from ...state.node_log import NodeLog
+from ..applied import AppliedState
+from ..events import (
     ReadAt,
 )
-from .fsm_snapshots import FsmSnapshots
-from .thread_status import ThreadStatus
+from ..fsm_snapshots import FsmSnapshots
+from ..thread_status import ThreadStatus
 
 
 class PendingReads:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ...futures import RaftFuture
-from ...runtime.threads import Runtime
-from .applied import AppliedState
-from .events import READ_FUNCTION
+from ....futures import RaftFuture
+from ....runtime.threads import Runtime
+from ..applied import AppliedState
+from ..events import READ_FUNCTION
+from ..thread_status import ThreadStatus
 from .pending_reads import PendingReads
-from .thread_status import ThreadStatus
 
 _FREE_SECONDS = 0.00005
 """The duration of a pass below which a timer would cost more than it saves."""

@@ -1,0 +1,1 @@
+"""The callers and reads that wait for the FSM thread."""
