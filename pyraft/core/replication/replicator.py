@@ -106,7 +106,7 @@ class Replicator:
         self._commit_due: float | None = None  # when to send the commit index if no other request carries it
         self._awaited_commit = 0  # the commit index that the peer is waiting for; written by the main thread
         self._token = SendToken(self._inbox)
-        self._follows_up_from = 0.0  # the parked thread wakes soon enough for a request sent from then on
+        self.follows_up_from = 0.0  # the parked thread wakes soon enough for a request sent from then on
         self._checked_at = 0.0
         self._stream: PipelineState | None = None
         self._snapshots = PeerSnapshotSender(
@@ -152,32 +152,29 @@ class Replicator:
             self._send_inline(request, now, 0)
         finally:
             self._token.release()
-        return now >= self._follows_up_from
+        return now >= self.follows_up_from
 
     def try_send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
         """Send newly staged entries from the main thread if the batch is small and the replicator is idle.
 
-        Otherwise notify the replicator thread, which sends them. Main thread only; never blocks.
+        Main thread only; never blocks.
 
         Args:
             size: The size of ``logs`` in bytes.
             before: The position of the entry that precedes ``logs``.
 
         Returns:
-            Whether the caller must call ``notify`` later, because the replicator thread would otherwise sleep
-            too long to follow up on the request.
+            Whether the entries were sent. If not, the caller must call ``notify``, so that the thread sends them.
+            If they were sent before the time ``follows_up_from``, it must call ``notify`` later.
         """
         if size >= LARGE_BATCH_BYTES or not self._token.try_acquire():
-            self._wakeup.poke()
             return False
         try:
             if is_sent := self._prepare_inline(before.index, len(logs)):
                 self._send_inline(self._requests.build_staged(logs, before), now, size)
         finally:
             self._token.release()
-        if not is_sent:
-            self._wakeup.poke()
-        return is_sent and now < self._follows_up_from
+        return is_sent
 
     def peer_is_reachable(self) -> None:
         """Report that the peer has reconnected, which ends the backoff and closes an idle pipeline."""
@@ -311,7 +308,7 @@ class Replicator:
         # wakes this thread if necessary, so none is missed.
         if stream.responses:
             return []
-        self._follows_up_from = wake_at - follow_up_s
+        self.follows_up_from = wake_at - follow_up_s
         return self._token.park(wake_at)
 
     def _prepare_inline(self, prev: int, count: int) -> bool:

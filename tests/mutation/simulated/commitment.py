@@ -135,8 +135,8 @@ MUTANTS = [
         also=(
             Edit(
                 "core/leader/append.py",
-                "            if peer.replicator.try_send_inline(logs, size, before, started_at)\n",
-                "            if not peer\n",
+                "            replicator = peer.replicator\n",
+                "            continue\n",
             ),
         ),
         threads=True,
@@ -144,8 +144,8 @@ MUTANTS = [
     Mutant(
         "inline-send-without-token",
         "core/replication/replicator.py",
-        " or not self._token.try_acquire():\n            self._wakeup.poke()\n",
-        ":\n            self._wakeup.poke()\n",
+        "size >= LARGE_BATCH_BYTES or not self._token.try_acquire():",
+        "size >= LARGE_BATCH_BYTES:",
         "docs/design/threads.md: only the holder of the send token may use the pipeline",
         threads=True,
     ),
@@ -171,9 +171,9 @@ MUTANTS = [
     ),
     Mutant(
         "inline-send-leaves-replicator-asleep",
-        "core/replication/replicator.py",
-        "        return is_sent and now < self._follows_up_from\n",
-        "        return False\n",
+        "core/leader/append.py",
+        "elif started_at < replicator.follows_up_from:",
+        "elif False:",
         "§5.3: followers must learn the commit index even if no further command arrives",
         threads=True,
     ),
