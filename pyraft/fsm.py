@@ -53,6 +53,8 @@ NEEDS_SESSIONS = (
     "to Raft.open; see docs/how-to/embed-the-server.md"
 )
 
+_MAX_WRAPPERS = 4
+
 unserved_sessions: WeakValueDictionary[int, FSM] = WeakValueDictionary()
 """The ``Sessions`` objects that no server was given, by ``id``. An application's wrapper may hide one."""
 
@@ -370,11 +372,41 @@ def capabilities_of(fsm: FSM) -> Capabilities:
     return declared if amend is None else amend(fsm, declared)
 
 
-def lacks_sessions(capabilities: Capabilities) -> bool:
-    """Return whether it is certain that no ``Sessions`` receives the entries. This function is internal."""
-    kind = type(capabilities.fsm)
-    may_be_wrapper = bool(unserved_sessions) and not hasattr(kind, "_pyraft_capabilities")
-    return not hasattr(kind, "_pyraft_has_sessions") and not may_be_wrapper
+# An application's wrapper may hide a ``Sessions``, so it is not always certain whether a state machine has one.
+# Each of the following internal functions errs on the side that its callers can afford.
+
+
+def mark_created(sessions: FSM) -> None:
+    """Record a new ``Sessions``, which may end up inside a wrapper."""
+    unserved_sessions[id(sessions)] = sessions
+
+
+def mark_served(fsm: FSM) -> None:
+    """Record that a server was given ``fsm`` itself, so that no wrapper hides it."""
+    unserved_sessions.pop(id(fsm), None)
+
+
+def is_sessions(fsm: FSM) -> bool:
+    """Return whether it is certain that ``fsm`` handles sessions, so that its entries need no check."""
+    return hasattr(type(fsm), "_pyraft_has_sessions")
+
+
+def lacks_sessions(fsm: FSM) -> bool:
+    """Return whether it is certain that no ``Sessions`` receives the entries. Only this may stop a server."""
+    may_be_wrapper = bool(unserved_sessions) and not hasattr(type(fsm), "_pyraft_capabilities")
+    return not is_sessions(fsm) and not may_be_wrapper
+
+
+def contains_sessions(fsm: FSM, depth: int = _MAX_WRAPPERS) -> bool:
+    """Return whether ``fsm`` is ``Sessions``, or a wrapper that has one in an attribute.
+
+    A member reports this to the others, which may stop if it is true. An unrelated ``Sessions`` in the same
+    process therefore does not count.
+    """
+    if is_sessions(fsm):
+        return True
+    attributes = list(vars(fsm).values()) if depth else []
+    return any(contains_sessions(value, depth - 1) for value in attributes if isinstance(value, FSM))
 
 
 def disk_state(fsm: FSM) -> DiskState | None:

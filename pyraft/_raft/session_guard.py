@@ -11,10 +11,16 @@ from contextlib import suppress
 
 from ..core.node import Node
 from ..errors import ConfigError, FSMFailedError
-from ..fsm import NEEDS_SESSIONS, lacks_sessions
+from ..fsm import FSM, NEEDS_SESSIONS, is_sessions, lacks_sessions
 from ..log import COMMAND, Log
 
 _MARK = b"pyraft"  # As in ``store.extensions``, which most applications never have to import.
+
+
+def guard_sessions(node: Node, fsm: FSM) -> None:
+    """Have ``node`` check its entries, unless ``fsm`` handles sessions itself."""
+    if not is_sessions(fsm):
+        node.context.fsm.steps.guard_extensions(SessionGuard(node).check)
 
 
 class SessionGuard:
@@ -32,7 +38,7 @@ class SessionGuard:
         if (
             log.type is not COMMAND
             or not log.extensions.startswith(_MARK)
-            or not lacks_sessions(capabilities)
+            or not lacks_sessions(capabilities.fsm)
         ):
             return
         from ..store.extensions import Do, End, Open, read_extension

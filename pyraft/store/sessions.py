@@ -23,7 +23,7 @@ from ..fsm import (
     capture_digest,
     check_plain_methods,
     disk_state,
-    unserved_sessions,
+    mark_created,
 )
 from ..log import Log
 from .calls import is_typed
@@ -124,7 +124,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if type(store) is not bool:
             raise ConfigError(f"store must be True or False, got {store!r:.80}")
         self.fsm = fsm
-        unserved_sessions[id(self)] = self
+        mark_created(self)
         self._is_batching = isinstance(fsm, BatchingFSM)
         self._store = fsm if isinstance(fsm, Store) else None
         self._table = SessionTable() if disk_state(fsm) is None else StoredSessionTable()

@@ -35,7 +35,7 @@ class _NeedsSessionsError(Exception):
 
 def check_needs_no_sessions(capabilities: Capabilities, source: BinaryIO) -> None:
     """Raise an error for ``restore_failure`` if only ``Sessions`` can read the snapshot in ``source``."""
-    if lacks_sessions(capabilities):
+    if lacks_sessions(capabilities.fsm):
         start = _look_ahead(source, 64).removeprefix(b"upgrade-pyraft\n")
         if start.startswith(_SESSION_TABLE):
             raise _NeedsSessionsError

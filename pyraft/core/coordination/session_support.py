@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...configuration import Server
 from ...errors import UnsupportedProtocolError
-from ...fsm import FSM
+from ...fsm import contains_sessions
 from ...futures import RaftFuture
 from ..app_rpc import OlderMemberError
 from ..apply.outcomes import EXCEPTIONS
@@ -16,7 +16,6 @@ _TIMEOUT = 0.25
 """Seconds beyond two round trips. Commands wait meanwhile, so this is half of a client's shortest attempt."""
 _PLAIN_TIMEOUT = 1.0
 """The same for a member whose heartbeats show a plain state machine."""
-_MAX_WRAPPERS = 4
 
 
 class SessionSupport:
@@ -25,7 +24,7 @@ class SessionSupport:
     def __init__(self, node: NodeContext) -> None:
         self._node = node
         self.channel = Channel(
-            node, "sessions", lambda _: {"has_sessions": _has_sessions(node.fsm.capabilities.fsm)}
+            node, "sessions", lambda _: {"has_sessions": contains_sessions(node.fsm.capabilities.fsm)}
         )
 
     def is_lacking(self, member: Server) -> RaftFuture[bool]:
@@ -94,11 +93,3 @@ class SessionSupport:
     def _peer(self, member: Server) -> PeerReplication | None:
         leadership = self._node.leadership
         return None if leadership is None else leadership.peers.get(member.id)
-
-
-def _has_sessions(fsm: FSM, depth: int = _MAX_WRAPPERS) -> bool:
-    """Return whether ``fsm`` is ``Sessions``, or an application's wrapper that may pass entries on to it."""
-    if hasattr(type(fsm), "_pyraft_has_sessions"):
-        return True
-    attributes = list(vars(fsm).values()) if depth else []
-    return any(_has_sessions(value, depth - 1) for value in attributes if isinstance(value, FSM))
