@@ -1,0 +1,99 @@
+"""The outcome of each way in which ``FSMSnapshot.persist`` can use the sink of a snapshot or a digest."""
+
+from contextlib import closing, suppress
+from hashlib import sha256
+
+import pytest
+
+from pyraft import FSM, FSMSnapshot
+from pyraft.configuration import Configuration
+from pyraft.core.apply.events import CapturedState
+from pyraft.core.apply.persist import write_snapshot
+from pyraft.errors import RaftError, SnapshotFailedError
+from pyraft.fsm import capture_digest
+from pyraft.snapshots.inmem import InmemSnapshotStore
+
+
+class State(FSMSnapshot):
+    def __init__(self, use):
+        self._use = use
+
+    def persist(self, sink):
+        return self._use(sink)
+
+
+class Machine(FSM):
+    apply = snapshot = restore = print
+
+    def __init__(self, use):
+        self._use = use
+
+    def digest(self):
+        return State(self._use)
+
+
+def snapshot_of(use):
+    store = InmemSnapshotStore()
+    meta = write_snapshot(store, CapturedState(State(use), 1, 1, Configuration(), 0), None, b"")
+    with store.open(meta.id)[1] as source:
+        return source.read()
+
+
+def cancel_after_closing_on_an_error(sink):
+    with suppress(KeyError), closing(sink):
+        sink.write(b"a")
+        raise KeyError
+    sink.cancel()
+
+
+def cancel_on_an_error_after_closing(sink):
+    try:
+        sink.write(b"a")
+        sink.close()
+        raise KeyError
+    except KeyError:
+        sink.cancel()
+
+
+def generator(sink):
+    yield sink.write(b"a")
+
+
+# The use, and the data or the error of a snapshot and of a digest.
+RELEASED = {
+    "write": (lambda s: (s.write(b"a"), s.flush(), s.write(bytearray(b"b"))), b"ab", b"ab"),
+    "wide items": (lambda s: s.write(b"%d" % s.write(memoryview(b"ab").cast("H"))), b"ab2", b"ab2"),
+    "close": (lambda s: (s.write(b"a"), s.close()), b"a", b"a"),
+    "cancel after close": (lambda s: (s.write(b"a"), s.close(), s.cancel()), b"a", b"a"),
+    "cancel": (lambda s: (s.write(b"a"), s.cancel()), RaftError, SnapshotFailedError),
+    "close after cancel": (lambda s: (s.write(b"a"), s.cancel(), s.close()), RaftError, SnapshotFailedError),
+    "close on an error": (cancel_after_closing_on_an_error, RaftError, SnapshotFailedError),
+    "cancel on an error": (cancel_on_an_error_after_closing, RaftError, SnapshotFailedError),
+    "write after close": (lambda s: (s.write(b"a"), s.close(), s.write(b"b")), SnapshotFailedError, b"ab"),
+    "nothing": (lambda s: None, SnapshotFailedError, b""),
+    "no bytes": (lambda s: s.write(b""), SnapshotFailedError, b""),
+    "text": (lambda s: s.write("a"), SnapshotFailedError, TypeError),
+    "raise": (lambda s: 1 // 0, SnapshotFailedError, ZeroDivisionError),
+    "generator after a write": (lambda s: s.write(b"a") and generator(s), b"a", b"a"),
+}
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_snapshot_has_its_released_outcome(name):
+    use, expected, _ = RELEASED[name]
+    if isinstance(expected, bytes):
+        assert snapshot_of(use) == expected
+    else:
+        with pytest.raises(expected):
+            snapshot_of(use)
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_digest_has_its_released_outcome(name):
+    use, _, expected = RELEASED[name]
+    compute = capture_digest(Machine(use))
+    if isinstance(expected, bytes):
+        assert compute() == sha256(expected).digest()
+    else:
+        with pytest.raises(expected):
+            compute()
