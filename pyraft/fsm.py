@@ -531,31 +531,59 @@ class FSMSnapshot(ABC):
         """
 
 
-class _HashingSink(SnapshotSink):
+class PersistSink(SnapshotSink):
+    """The rules that the sinks of snapshots and digests share. This class is internal.
+
+    Closing the sink is optional and publishes nothing. ``persist`` may still fail afterward, or may be closing
+    the sink because it is failing, and a partial state would then count as complete.
+
+    Attributes:
+        size: The number of bytes written.
+    """
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._is_closed = self._is_complete = False
+        self._outer_exception = sys.exception()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._is_complete = not self._is_failing()
+
+    def cancel(self) -> None:
+        # A wrapper such as closing() also closes the sink after an error. If persist() then cancels instead
+        # of raising, nothing else shows that the data is partial.
+        if not self._is_complete or self._is_failing():
+            self._discard()
+
+    @abstractmethod
+    def _discard(self) -> None:
+        """Make sure that the data is never used."""
+
+    def _is_failing(self) -> bool:
+        return sys.exception() not in (None, self._outer_exception)
+
+
+class _HashingSink(PersistSink):
     """A sink that keeps only the SHA-256 of its data."""
 
     id = "digest"
 
     def __init__(self) -> None:
+        super().__init__()
         self.hash = sha256()
-        self.is_canceled = self._is_complete = False
-        self._outer_exception = sys.exception()
+        self.is_canceled = False
         self._on_write = on_digest_write.get()
 
     def write(self, data: bytes) -> int:
         size = len(data) if type(data) is bytes else memoryview(data).nbytes
         self.hash.update(data)
+        self.size += size
         self._on_write(size)
         return size
 
-    def close(self) -> None:
-        self._is_complete = not self._is_failing()  # closing() also closes the sink after an error.
-
-    def cancel(self) -> None:
-        self.is_canceled |= not self._is_complete or self._is_failing()
-
-    def _is_failing(self) -> bool:
-        return sys.exception() not in (None, self._outer_exception)
+    def _discard(self) -> None:
+        self.is_canceled = True
 
 
 def _streamed_digest(captured: FSMSnapshot) -> Callable[[], bytes]:

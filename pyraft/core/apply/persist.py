@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, BinaryIO
 
 from ...errors import RaftError, SnapshotFailedError, StorageError
-from ...fsm import FSMSnapshot
+from ...fsm import FSMSnapshot, PersistSink
 from ...runtime.cpu_usage import UserCode
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ...transport.base import Transport
@@ -185,21 +184,14 @@ def persist(
     return counting.size
 
 
-class _CountingSink(SnapshotSink):
-    """The sink that the FSM writes to. It counts bytes and makes ``close`` optional.
-
-    Closing it does not publish the snapshot. ``persist()`` may still fail afterward, or may be closing the
-    sink because it is failing, and a partial state would then become the newest snapshot.
-    """
+class _CountingSink(PersistSink):
+    """The sink that the FSM writes a snapshot to. It remembers a failed write, which the FSM may ignore."""
 
     def __init__(self, sink: SnapshotSink, before_write: BeforeWrite) -> None:
+        super().__init__()
         self._sink = sink
         self._before_write = before_write
-        self._outer_exception = sys.exception()
-        self._is_complete = False
         self.error: Exception | None = None  # why a write failed, which leaves a gap in the data
-        self._closed = False
-        self.size = 0
 
     @property
     def id(self) -> str:
@@ -208,7 +200,7 @@ class _CountingSink(SnapshotSink):
     def write(self, data: bytes) -> int:
         if self.error is not None:
             raise self.error.with_traceback(None)
-        if self._closed:
+        if self._is_closed:
             raise SnapshotFailedError("FSMSnapshot.persist wrote to its sink after closing it")
         if not isinstance(data, bytes):
             data = memoryview(data).cast("B")  # for a buffer of wider items, len() is not the size in bytes
@@ -229,15 +221,5 @@ class _CountingSink(SnapshotSink):
             self.error = self.error or error
             raise
 
-    def close(self) -> None:
-        self._closed = True
-        self._is_complete = not self._is_failing()
-
-    def cancel(self) -> None:
-        # A wrapper such as closing() also closes the sink after an error. If persist() then cancels instead
-        # of raising, nothing else shows that the data is partial.
-        if not self._is_complete or self._is_failing():
-            self._sink.cancel()
-
-    def _is_failing(self) -> bool:
-        return sys.exception() not in (None, self._outer_exception)
+    def _discard(self) -> None:
+        self._sink.cancel()

@@ -76,8 +76,12 @@ SNAPSHOTS = Suite(
         (
             "early-close-publishes-partial-snapshot",
             "core/apply/persist.py",
-            "    def close(self) -> None:\n        self._closed = True\n",
-            "    def close(self) -> None:\n        self._sink.close()\n",
+            "    def _discard(self) -> None:\n",
+            "    def close(self) -> None:\n"
+            "        self._sink.close()\n"
+            "        self._is_complete = not self._is_failing()\n"
+            "\n"
+            "    def _discard(self) -> None:\n",
         ),
         (
             "late-request-gets-running-snapshot",
