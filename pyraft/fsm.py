@@ -7,7 +7,7 @@ import inspect
 import re
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, partial
@@ -592,12 +592,19 @@ def _streamed_digest(captured: FSMSnapshot) -> Callable[[], bytes]:
     @cache
     def compute() -> bytes:
         sink = _HashingSink()
+        persist: Callable[[SnapshotSink], object] = captured.persist
         try:
-            captured.persist(sink)
+            returned = persist(sink)
         finally:
             release()
         if sink.is_canceled:  # The hash of a part would be reported as a divergence.
             raise SnapshotFailedError("the FSMSnapshot that digest() returned has canceled its sink")
+        if not sink.size and isinstance(returned, Generator | Coroutine | AsyncGenerator):
+            # Its body has not run, so all states would have the same hash.
+            raise SnapshotFailedError(
+                "the FSMSnapshot that digest() returned wrote nothing, because its persist() returned a generator "
+                "or a coroutine. Define it without async or yield, and write the state with sink.write()"
+            )
         return sink.hash.digest()
 
     release = finalize(compute, captured.release)

@@ -12,6 +12,7 @@ from pyraft.core.apply.persist import write_snapshot
 from pyraft.errors import RaftError, SnapshotFailedError
 from pyraft.fsm import capture_digest
 from pyraft.snapshots.inmem import InmemSnapshotStore
+from pyraft.store import Sessions
 
 
 class State(FSMSnapshot):
@@ -97,3 +98,21 @@ def test_digest_has_its_released_outcome(name):
     else:
         with pytest.raises(expected):
             compute()
+
+
+async def coroutine(sink):
+    sink.write(b"a")
+
+
+async def async_generator(sink):
+    yield sink.write(b"a")
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("use", [generator, coroutine, async_generator])
+def test_persist_whose_body_never_runs_fails_a_snapshot_and_a_digest(use):
+    with pytest.raises(SnapshotFailedError, match="wrote nothing"):
+        snapshot_of(use)
+    for fsm in (Machine(use), Sessions(Machine(use))):
+        with pytest.raises(SnapshotFailedError, match="without async or yield"):
+            capture_digest(fsm)()
