@@ -436,9 +436,8 @@ class FsmRunner:
         else:
             self._batches.apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
-        if (
-            0 < self.applied.index - before < len(self.status.applying)
-        ):  # a shutdown has interrupted the batch
+        # A shutdown may have interrupted the batch.
+        if 0 < self.applied.index - before < len(self.status.applying):
             self.steps.record_outcomes(self.status.applying[self.applied.index - before - 1])
         self.status.applying = ()
         self.applied.outcomes.advance(self.applied.index)

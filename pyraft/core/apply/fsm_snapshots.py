@@ -9,11 +9,7 @@ import logging
 from contextlib import AbstractContextManager, nullcontext
 from typing import BinaryIO
 
-from ...errors import (
-    NodeFailedError,
-    NothingNewToSnapshotError,
-    SnapshotFailedError,
-)
+from ...errors import NodeFailedError, NothingNewToSnapshotError, SnapshotFailedError
 from ...fsm import Capabilities, FSMSnapshot
 from ...metrics import Metrics
 from ...runtime.threads import Runtime
@@ -23,11 +19,7 @@ from .applied import AppliedState
 from .disk_fsm import DiskFsm, read_to_end
 from .entry_steps import EntrySteps
 from .errors import check_needs_no_sessions, open_state, restore_failure
-from .events import (
-    Capture,
-    CapturedState,
-    Restore,
-)
+from .events import Capture, CapturedState, Restore
 from .replay import ReplayCheck
 from .staged_restore import RestoreDecision, StagedRestore
 from .stoppable import stoppable

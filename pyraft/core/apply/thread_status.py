@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from ...log import Log
 from ...runtime.cpu_usage import UserCode
 from .applied import AppliedState
-from .events import (
-    READ_FUNCTION,
-)
+from .events import READ_FUNCTION
 
 
 class ThreadStatus:

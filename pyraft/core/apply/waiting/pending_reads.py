@@ -7,9 +7,7 @@ from collections.abc import Callable, Sequence
 from ....futures import RaftFuture
 from ...state.node_log import NodeLog
 from ..applied import AppliedState
-from ..events import (
-    ReadAt,
-)
+from ..events import ReadAt
 from ..fsm_snapshots import FsmSnapshots
 from ..thread_status import ThreadStatus
 
