@@ -127,7 +127,7 @@ def test_format_is_permanent():
         + record(b"failed", "c0", "")
     )
     assert cache.snapshot() == b"retry-cache-1\n" + struct.pack(">QQ", 32 * MIB, len(records)) + records
-    assert pickle.dumps(cache, 2).startswith(b"\x80\x02cpyraft.retry_cache\nRetryCache\n")
+    assert pickle.dumps(cache, 2).startswith(b"\x80\x02cpyraft.retry_cache.cache\nRetryCache\n")
 
 
 @pytest.mark.parametrize(("excess", "kept"), [(0, 32), (1, 31)])

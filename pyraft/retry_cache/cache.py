@@ -1,8 +1,4 @@
-"""A bounded table of results that lets a state machine recognize retried requests.
-
-Everything here is replicated state, and therefore permanent: the format, the limits, the accepted values, the
-texts of the errors and the point at which a key is forgotten. See docs/design/state-machines.md#the-retry-cache.
-"""
+"""The records of the cache, and its snapshot."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ from hashlib import sha256
 from io import BytesIO
 from typing import Any, BinaryIO, final
 
-import msgpack
+from .values import MIB, Encoder, decode
 
 _MAGIC = b"retry-cache-1\n"
 _HEADER = struct.Struct(">QQ")  # the size limit, the size of all records
@@ -21,15 +17,9 @@ _RECORD = struct.Struct(">15s15sI")  # the key's hash, the request's hash, the s
 _EMPTY_BYTES = len(_MAGIC) + _HEADER.size
 _FAILED = b""  # stands for the result; no value has an empty encoding
 
-_MIB = 1024 * 1024
-_DEFAULT_BYTES = 32 * _MIB
-_MAX_RESULT_BYTES = _MIB
-_MAX_REQUEST_BYTES = 16 * _MIB
-_MAX_DEPTH = 64  # A RecursionError would depend on the interpreter.
-
-_NAN = bytes.fromhex("cb7ff8000000000000")  # The sign of a computed NaN depends on the processor.
-_LARGE_INT = 0  # a MessagePack extension type
-_SCALARS = (str, bytes, int, float, type(None))
+_DEFAULT_BYTES = 32 * MIB
+_MAX_RESULT_BYTES = MIB
+_MAX_REQUEST_BYTES = 16 * MIB
 
 
 class KeyReusedError(ValueError):
@@ -93,15 +83,15 @@ class RetryCache:
         if not callable(run):
             raise TypeError(f"run must be a function without arguments, got {type(run).__name__}")
         key_hash = sha256(key.encode("utf-8", "surrogatepass")).digest()[:_HASH_BYTES]
-        encoded = _Encoder("request", _MAX_REQUEST_BYTES, sorts_keys=True).encode(request)
+        encoded = Encoder("request", _MAX_REQUEST_BYTES, sorts_keys=True).encode(request)
         request_hash = sha256(encoded).digest()[:_HASH_BYTES]
         if key_hash in self._offsets:
             return self._recall(key_hash, request_hash)
         stored = _FAILED
         self._is_running = True
         try:
-            encoded = _Encoder("result", _MAX_RESULT_BYTES, sorts_keys=False).encode(run())
-            result = _decode(encoded)  # First, so that only a result that a retry can read is stored.
+            encoded = Encoder("result", _MAX_RESULT_BYTES, sorts_keys=False).encode(run())
+            result = decode(encoded)  # First, so that only a result that a retry can read is stored.
             stored = encoded
         finally:
             self._is_running = False
@@ -173,7 +163,7 @@ class RetryCache:
                 "the first attempt with this key failed, and may have taken effect. Read the state before you "
                 "repeat the request with a new key"
             )
-        return _decode(stored)
+        return decode(stored)
 
     def _remember(self, key_hash: bytes, request_hash: bytes, result: bytes) -> None:
         offset = self._forgotten_bytes + len(self._records)
@@ -193,7 +183,7 @@ def _read(source: BinaryIO, size: int) -> bytearray:
     """Read exactly ``size`` bytes, in pieces, because a damaged size may be far larger than the data."""
     data = bytearray()
     while len(data) < size:
-        if not (piece := source.read(min(size - len(data), _MIB))):
+        if not (piece := source.read(min(size - len(data), MIB))):
             raise _damaged("truncated")
         data += piece
     return data
@@ -216,75 +206,3 @@ def _index(records: bytearray) -> dict[bytes, int]:
 
 def _damaged(how: str) -> ValueError:
     return ValueError(f"the snapshot of the RetryCache is {how}. Restore an intact snapshot")
-
-
-class _Encoder:
-    """A writer of one plain value as MessagePack, which stops as soon as the value exceeds a limit."""
-
-    def __init__(self, name: str, max_bytes: int, sorts_keys: bool) -> None:
-        self._name = name
-        self._max_bytes = max_bytes
-        self._sorts_keys = sorts_keys
-        self._packer = msgpack.Packer(
-            unicode_errors="surrogatepass"
-        )  # json.loads can return lone surrogates.
-        self._data = bytearray()
-
-    def encode(self, value: object) -> bytes:
-        self._add(value, 0)
-        return bytes(self._data)
-
-    def _add(self, value: object, depth: int) -> None:
-        if isinstance(value, _SCALARS):
-            self._data += self._scalar(value)
-        elif not isinstance(value, (list, tuple, dict)):
-            raise TypeError(
-                f"the {self._name} contains a value of type {type(value).__name__}. Convert it to None, bool, int, "
-                "float, str, bytes, list, tuple or dict"
-            )
-        elif depth == _MAX_DEPTH:
-            raise ValueError(f"the {self._name} is nested more than {_MAX_DEPTH} deep, or contains itself")
-        elif isinstance(value, dict):
-            self._data += self._packer.pack_map_header(len(value))
-            for key in sorted(value, key=self._key) if self._sorts_keys else value:
-                self._data += self._key(key)
-                self._add(value[key], depth + 1)
-        else:
-            self._data += self._packer.pack_array_header(len(value))
-            for item in value:
-                self._add(item, depth + 1)
-        if len(self._data) > self._max_bytes:
-            raise self._too_large()
-
-    def _key(self, key: object) -> bytes:
-        if not isinstance(key, _SCALARS) or key != key:
-            raise TypeError(
-                f"the {self._name} contains a dict with an unsupported key of type {type(key).__name__}. Convert "
-                "the key to a str"
-            )
-        return self._scalar(key)
-
-    def _scalar(self, value: object) -> bytes:
-        if isinstance(value, (str, bytes)):
-            if len(value) > self._max_bytes:  # before it is copied
-                raise self._too_large()
-        elif isinstance(value, int) and not -(2**63) <= value < 2**64:
-            value = msgpack.ExtType(_LARGE_INT, value.to_bytes(value.bit_length() // 8 + 1, signed=True))
-        elif value != value:
-            return _NAN
-        packed: bytes = self._packer.pack(value)
-        return packed
-
-    def _too_large(self) -> ValueError:
-        return ValueError(
-            f"the {self._name} takes more than {self._max_bytes // _MIB} MiB. Use an ID or a hash in its place"
-        )
-
-
-def _decode(data: bytes) -> Any:
-    return msgpack.unpackb(
-        data,
-        strict_map_key=False,
-        unicode_errors="surrogatepass",
-        ext_hook=lambda _, digits: int.from_bytes(digits, signed=True),
-    )
