@@ -586,25 +586,36 @@ class _HashingSink(PersistSink):
         self.is_canceled = True
 
 
+def persist_checked(captured: FSMSnapshot, sink: SnapshotSink) -> None:
+    """Call ``persist`` where an empty result would pass unnoticed, as in a digest. This function is internal.
+
+    Raises:
+        SnapshotFailedError: If the call only created a generator or a coroutine, whose body has not run.
+    """
+    persist: Callable[[SnapshotSink], object] = captured.persist
+    size = getattr(sink, "size", None)
+    if (
+        isinstance(persist(sink), Generator | Coroutine | AsyncGenerator)
+        and getattr(sink, "size", None) == size
+    ):
+        raise SnapshotFailedError(
+            "FSMSnapshot.persist wrote nothing, because it returned a generator or a coroutine. Define it without "
+            "async or yield, and write the state with sink.write()"
+        )
+
+
 def _streamed_digest(captured: FSMSnapshot) -> Callable[[], bytes]:
     """Return a function that hashes and releases ``captured``. Discarding the function releases it too."""
 
     @cache
     def compute() -> bytes:
         sink = _HashingSink()
-        persist: Callable[[SnapshotSink], object] = captured.persist
         try:
-            returned = persist(sink)
+            persist_checked(captured, sink)
         finally:
             release()
         if sink.is_canceled:  # The hash of a part would be reported as a divergence.
             raise SnapshotFailedError("the FSMSnapshot that digest() returned has canceled its sink")
-        if not sink.size and isinstance(returned, Generator | Coroutine | AsyncGenerator):
-            # Its body has not run, so all states would have the same hash.
-            raise SnapshotFailedError(
-                "the FSMSnapshot that digest() returned wrote nothing, because its persist() returned a generator "
-                "or a coroutine. Define it without async or yield, and write the state with sink.write()"
-            )
         return sink.hash.digest()
 
     release = finalize(compute, captured.release)

@@ -21,7 +21,7 @@ from itertools import chain, islice
 from typing import Any, BinaryIO, cast
 
 from ...errors import ConfigError, CorruptStoreError, UnsupportedProtocolError
-from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, stream_of
+from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, persist_checked, stream_of
 from ...snapshots.base import SnapshotSink
 from ..codec import pack, unpack
 from ..session_table import SessionState, SessionTable
@@ -82,7 +82,7 @@ class SessionsSnapshot(StreamableSnapshot):
         else:
             sink.write(b"".join(self._pieces()))
         if isinstance(self._inner, FSMSnapshot):
-            self._inner.persist(sink)
+            persist_checked(self._inner, sink)
         else:
             sink.write(self._inner)
 

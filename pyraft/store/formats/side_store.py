@@ -18,7 +18,7 @@ from io import BytesIO, RawIOBase
 from typing import Any, BinaryIO
 
 from ...errors import REJOIN, ConfigError, CorruptStoreError
-from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, stream_of
+from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, persist_checked, stream_of
 from ...log import Log
 from ...snapshots.base import SnapshotSink
 from ..codec import pack, unpack
@@ -65,7 +65,7 @@ class CombinedSnapshot(StreamableSnapshot):
         """Write the chunks of the store, and then the other snapshot."""
         self._write_store(sink.write)
         if isinstance(self._inner, FSMSnapshot):
-            self._inner.persist(sink)
+            persist_checked(self._inner, sink)
         else:
             sink.write(self._inner)
 

@@ -5,14 +5,16 @@ from hashlib import sha256
 
 import pytest
 
-from pyraft import FSM, FSMSnapshot
+from pyraft import FSM, FSMSnapshot, Log
 from pyraft.configuration import Configuration
 from pyraft.core.apply.events import CapturedState
 from pyraft.core.apply.persist import write_snapshot
 from pyraft.errors import RaftError, SnapshotFailedError
 from pyraft.fsm import capture_digest
 from pyraft.snapshots.inmem import InmemSnapshotStore
-from pyraft.store import Sessions
+from pyraft.store import Sessions, Store
+from pyraft.store.extensions import open_session
+from pyraft.store.formats.side_store import CombinedSnapshot
 
 
 class State(FSMSnapshot):
@@ -116,3 +118,19 @@ def test_persist_whose_body_never_runs_fails_a_snapshot_and_a_digest(use):
     for fsm in (Machine(use), Sessions(Machine(use))):
         with pytest.raises(SnapshotFailedError, match="without async or yield"):
             capture_digest(fsm)()
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_data_of_a_wrapper_does_not_hide_that_the_state_was_not_written(has_store):
+    def snapshot_behind_sessions(use):
+        fsm = Machine(use)
+        fsm.snapshot = fsm.digest
+        sessions = Sessions(fsm)
+        sessions.apply(Log(1, 1, extensions=open_session(10)))
+        state = CombinedSnapshot(Store().snapshot(), State(use)) if has_store else sessions.snapshot()
+        return snapshot_of(state.persist)
+
+    with pytest.raises(SnapshotFailedError, match="without async or yield"):
+        snapshot_behind_sessions(generator)
+    empty = snapshot_behind_sessions(lambda sink: None)
+    assert snapshot_behind_sessions(lambda sink: sink.write(b"a") and generator(sink)) == empty + b"a"
