@@ -20,7 +20,7 @@ from .threads import Signal, in_thread_task
 
 _T = TypeVar("_T")
 
-_SECONDS_PER_THREAD = 0.001
+_SECONDS_PER_THREAD = 0.004
 """The process's CPU time between routine readings of all threads' clocks, per thread.
 
 This keeps their cost at a constant share, so an idle process hardly reads them.

@@ -14,7 +14,7 @@ from ..services import NodeLogger, NodeServices
 
 # Fractions of heartbeat_timeout.
 _SAMPLE_FRACTION = 0.1
-_IDLE_SAMPLE_FRACTION = 0.2
+_IDLE_SAMPLE_FRACTION = 0.25
 _CALL_FRACTION = 0.25
 _PAUSE_FRACTION = 0.5
 
