@@ -43,7 +43,9 @@ CASES = {
     "write": Case("Writes per second, 64 connections", ["write"] * 64),
     "local": Case("The same without `forward=True`", ["local"] * 64),
     "lone": Case("Median latency of a lone write", ["write"], True),
-    "saturated": Case("The same while 63 connections do nothing", ["write", *["empty"] * 63], True),
+    "saturated": Case(
+        "The same while 63 other connections saturate the loop", ["write", *["empty"] * 63], True
+    ),
     "arrivals": Case(
         "Median latency, 500 random writes per second, 2 ms syncs", ["write"] * 64, True, 500, 2
     ),

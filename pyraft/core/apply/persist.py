@@ -179,7 +179,7 @@ def persist(
     if not counting.size:
         raise SnapshotFailedError(
             "FSMSnapshot.persist wrote nothing. Write the entire state with sink.write(); even an empty "
-            "state needs some bytes that restore() can read"
+            "state needs some bytes that restore() can read. Define persist() without async or yield"
         )
     return counting.size
 
