@@ -142,7 +142,7 @@ def test_full_observer_drops_and_counts_newest_observations():
     with scripted_cluster() as s:
         observer = observe(s.raft, RequestVoteRequest, capacity=2)
         later = observe(s.raft, RequestVoteRequest)
-        requests = [vote_request(1, last=(0, 0), candidate=f"s{n}") for n in range(5)]
+        requests = [vote_request(1, last=(0, 0), candidate=f"s{n}") for n in range(2, 7)]
         for request in requests:
             s.s2.sends(request)
         assert seen(later, 5) == requests
