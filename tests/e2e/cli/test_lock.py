@@ -122,7 +122,7 @@ def test_ctrl_c_during_child_startup_stops_the_child(server, monkeypatch):
         return started[0]
 
     monkeypatch.setattr(subprocess, "Popen", interrupted)
-    sleeper = [sys.executable, "-c", "import time; time.sleep(100)"]
+    sleeper = ["sleep", "100"]  # Python exits with 1 if SIGINT arrives during its startup.
     assert main(["lock", "--servers", server.clients, "c", "--", *sleeper]) == 128 + signal.SIGINT
     assert started[0].poll() is not None
 
