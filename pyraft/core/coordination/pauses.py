@@ -62,7 +62,7 @@ class PauseMonitor:
         while not is_stopping and (seconds > 0 or self._stopping.wait(0)):
             is_stopping = self._stopping.wait(0)
             timeout = self._node.config.heartbeat_timeout
-            step = min(self._fraction * max(timeout, _MIN_TIMEOUT), seconds)
+            step = min(self._fraction * max(timeout, _MIN_TIMEOUT), max(seconds, 0.0))
             sample = self._sampler.wait(self._stopping, step)
             self._warnings.add(sample, timeout, has_peers=len(self._node.state.configuration.servers) > 1)
             self._fraction = _IDLE_SAMPLE_FRACTION if sample.cpu < _IDLE_SHARE * step else _SAMPLE_FRACTION

@@ -1,9 +1,12 @@
 """The warnings about late timers, from injected measurements."""
 
+from threading import Event
+
 import pytest
 
-from pyraft.core.coordination.pauses import PauseWarnings
+from pyraft.core.coordination.pauses import PauseMonitor, PauseWarnings
 from pyraft.runtime.cpu_usage import Call, Sample
+from tests.support.nodes import server
 from tests.support.project import without_pauses
 
 
@@ -85,3 +88,26 @@ def test_lasting_lateness(count, late, own, web, expected):
     texts = warnings_for(*(Sample(n * 0.12, 0.1, late, own + web, threads=threads) for n in range(count)))
     assert len(texts) == expected
     assert all("20 ms" in text and "'web'" in text for text in texts)
+
+
+def test_samples_are_sparse_while_idle_and_include_a_pause_just_before_the_shutdown(caplog):
+    caplog.set_level("WARNING", "pyraft.pauses")
+    node, stopping, steps = server("1", term=1), Event(), []
+    timeout = node.config.heartbeat_timeout
+    idle, busy, paused = (0, 0), (0, timeout), (100 * timeout, 100 * timeout)
+    script = iter([idle, busy, paused, idle])
+
+    class Scripted:
+        def wait(self, signal, step):
+            steps.append(step / timeout)
+            late, cpu = next(script)
+            if late:
+                stopping.set()
+            return Sample(0, step, late, cpu)
+
+    monitor = PauseMonitor(node, stopping)
+    monitor._sampler = Scripted()
+    monitor._sample(timeout)
+
+    assert steps == pytest.approx([0.1, 0.25, 0.1, 0])
+    assert "timers were" in caplog.text
