@@ -7,6 +7,7 @@ import select
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -158,8 +159,15 @@ def test_ctrl_z_resumes_the_child_so_it_does_not_block_the_terminal_and_lock(ser
             (b"again\n", b"niaga"),
         ):
             os.write(terminal, typed)
+            deadline = time.monotonic() + WAIT_TIMEOUT
             while expected not in printed:
-                assert select.select([terminal], [], [], WAIT_TIMEOUT)[0], printed
+                assert time.monotonic() < deadline, printed
+                if not select.select([terminal], [], [], 0.5)[0]:
+                    # After handing over the terminal, the supervisor repeats SIGCONT for a while. That can undo
+                    # a stop before the supervisor sees it, and then there is nothing to report.
+                    if typed == b"\x1a":
+                        os.write(terminal, typed)
+                    continue
                 try:
                     printed += os.read(terminal, 1 << 16)
                 except OSError:
