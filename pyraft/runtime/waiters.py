@@ -242,6 +242,13 @@ class LoopWaiter:
         """Schedule the task to resume. Any thread may call this."""
         self._waker.schedule(self)
 
+    def set(self) -> None:
+        """Like ``wake_soon``, for a future that holds this waiter in place of a signal."""
+        try:
+            self._waker.schedule(self)
+        except BaseException:  # no exception may stop the future's other waiters or this thread
+            _log.exception("failed to wake a task that awaits a future")
+
     def wake(self) -> None:
         """Run the task until it next suspends, unless it has been canceled."""
         if not self._is_done:

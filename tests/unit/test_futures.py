@@ -472,6 +472,19 @@ def test_canceled_await_affects_neither_future_nor_other_waiters():
     assert asyncio.run(main()) == "done"
 
 
+def test_canceled_awaits_leave_no_waiter_behind():
+    async def main():
+        f = future()
+        tasks = [asyncio.ensure_future(f) for _ in range(3)]
+        await asyncio.sleep(0)
+        for remaining, task in zip((2, 1, 0), (tasks[1], tasks[0], tasks[2]), strict=True):
+            task.cancel()
+            await asyncio.wait([task])
+            assert waiting(f) == remaining
+
+    asyncio.run(main())
+
+
 def test_canceled_await_receives_cancel_message():
     async def wait():
         await future()
