@@ -29,6 +29,7 @@ from .state.events import CommandsForwarded, CompactionPending, ConfigReloaded, 
 from .state.foreign_logs import ForeignLogFilter
 from .state.leadership import Leadership
 from .state.lease_grant import LeaseGrant
+from .state.loop_bursts import LoopBursts
 from .state.node_state import NodeState, RaftState
 from .state.problems import Problems
 from .state.proposals import ProposalQueue
@@ -78,6 +79,7 @@ class NodeContext(NodeServices):
             notifier=notifier,
         )
         self.proposals = proposals
+        self.loop_bursts = LoopBursts(runtime, config)
         self.command_queues.append(proposals.__len__)
         self.forwarded_requests: dict[int, CommandsForwarded] = {}  # See leader/forwarded.py.
         self.spawn = spawn

@@ -76,7 +76,7 @@ class SteppedLeader:
     def append_queued(self):
         """Let the leader write its next batch, although earlier ones may be uncommitted."""
         self.leader._appender.append_queued()
-        if self.leader._batch_delay.awaits_commit:
+        if self.leader._batch_delay.needs_flush:
             self.leader._appender.append_queued()
 
     def change(self, kind, id, address=None, timeout=None):

@@ -16,6 +16,7 @@ QUICK = (
     "tests/integration/client/test_client.py",
     "tests/integration/client/test_failover.py",
     "tests/integration/client/test_future_misuse.py",
+    "tests/integration/lifecycle/test_event_loops.py",
     "tests/integration/membership/test_changes.py",
     "tests/integration/server/test_correct_applications.py",
     "tests/integration/server/test_hosts.py",

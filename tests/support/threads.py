@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from typing import Any
 
 from pyraft import Raft, RaftFuture
@@ -24,6 +26,16 @@ def in_thread(run: Callable[[], Any]) -> Callable[[], Any]:
         return outcome[0]
 
     return joined
+
+
+def in_loop(run: Callable[..., Any]) -> Callable[..., Any]:
+    """Turn a coroutine function into a plain function that runs it on a new event loop."""
+
+    @wraps(run)
+    def plain(*arguments: Any, **options: Any) -> Any:
+        return asyncio.run(asyncio.wait_for(run(*arguments, **options), WAIT_TIMEOUT))
+
+    return plain
 
 
 def on_pyraft_thread(run: Callable[[], Any]) -> Any:

@@ -139,7 +139,7 @@ class Forwarder(ABC, Generic[P]):
                 self._arrived.append(pending)
         if is_stopping:
             pending.future.try_set_exception(self._stopped_error(False))
-        else:
+        elif not self._arrivals.is_marked:  # poke() checks this too, but most commands save the call.
             self._arrivals.poke()
         return True
 

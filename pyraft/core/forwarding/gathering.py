@@ -35,7 +35,7 @@ class GatherEstimate:
         self.delay_s = 0.0
 
     def wait_for_callers(self, arrived: Sized) -> None:
-        """Wait for the callers that are being woken and may submit again, like the leader's ``BatchDelay``."""
+        """Wait for the callers that are about to submit, like the leader's ``BatchDelay``."""
         runtime, proposals = self._node.runtime, self._node.proposals
         all_woken = runtime.signal()
 
@@ -44,7 +44,10 @@ class GatherEstimate:
             if len(proposals):  # This callback may have replaced that of the leader.
                 proposals.channel.insist()
 
-        if (
+        if (burst := self._node.loop_bursts.try_wait(all_woken.set)) is not None:
+            while (now := runtime.now()) < (until := burst.wait_until()):
+                all_woken.wait(until - now)
+        elif (
             runtime.after_callers(on_woken)
             and not all_woken.wait(_MAX_BATCH_DELAY)
             and len(arrived) < _FEW_CALLERS

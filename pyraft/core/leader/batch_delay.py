@@ -6,7 +6,8 @@ arrive and would otherwise be stuck behind it. It waits for the following, in th
 1. Reads, for a fixed time, if the previous write was very slow.
 2. The commit of the previous batch, and its results if the FSM is quick, for at most the time of two writes.
    Where that would cost more than it saves, it waits only for the acknowledgments that are already in the inbox.
-3. Callers that are being woken and are likely to propose again, unless the batch is full or has a backlog.
+3. Callers that are likely to propose, unless the batch is full or has a backlog. These are the threads that are being
+   woken, or the rest of an event loop's iteration.
 
 Every wait is bounded, and safety depends on none of them. Except in the wait for results, the proposal queue's
 notification flag stays set, so new commands do not wake the main thread.
@@ -20,6 +21,7 @@ from math import inf
 
 from ..context import NodeContext
 from ..state.leadership import Leadership
+from ..state.loop_bursts import Burst
 from .inflight import InflightList
 
 MAX_BATCH_DELAY = 0.05
@@ -38,10 +40,11 @@ class _State(Enum):
     INBOX = auto()  # Only the events that have already arrived go first.
     FLUSHED = auto()  # The wait for the previous batch was cut short, and must not start again.
     CALLERS = auto()
+    LOOP = auto()
 
 
 # These are read for every batch, so the enum lookups are cached.
-_IDLE, _CALLERS = _State.IDLE, _State.CALLERS
+_IDLE, _CALLERS, _LOOP = _State.IDLE, _State.CALLERS, _State.LOOP
 _AWAITING_PROGRESS = (_State.COMMIT, _State.RESULTS)
 _AWAITING_PREVIOUS = (*_AWAITING_PROGRESS, _State.INBOX)
 _COMMIT_WAS_AWAITED = (*_AWAITING_PREVIOUS, _State.FLUSHED)
@@ -59,6 +62,7 @@ class BatchDelay:
         self._leadership = leadership
         self._inflight = inflight
         self._state = _IDLE
+        self._burst: Burst | None = None  # the one that is awaited in the state LOOP
         self._written_at = 0.0
         self._write_seconds = deque([0.0], maxlen=2)  # of the latest writes
         self.ends_at = inf
@@ -66,8 +70,9 @@ class BatchDelay:
         self._has_backlog = False
 
     @property
-    def awaits_commit(self) -> bool:
-        return self._state in _AWAITING_PREVIOUS
+    def needs_flush(self) -> bool:
+        """Whether a request that must not overtake the waiting commands has to call ``flush``."""
+        return self._state in _AWAITING_PREVIOUS or self._state is _LOOP
 
     def try_start_batch(self) -> bool:
         """End the current wait, and start the next one that applies.
@@ -77,18 +82,20 @@ class BatchDelay:
         """
         node, ended = self._node, self._state
         self._end_wait()
-        may_wait = ended is not _CALLERS and (len(node.proposals) or node.forwarded_requests)
+        if ended is _LOOP and self._wait_for_loop():
+            return False
+        may_wait = ended not in (_CALLERS, _LOOP) and (len(node.proposals) or node.forwarded_requests)
         if may_wait and (
             self._wait_for_reads()
             or (ended not in _COMMIT_WAS_AWAITED and self._wait_for_commit())
-            or self._wait_for_callers()
+            or self._wait_for_callers(includes_loops=ended is not _State.FLUSHED)
         ):
             return False
         self._has_backlog = False
         return True
 
     def flush(self) -> None:
-        """Stop waiting for the previous batch. Call ``try_start_batch`` next; the other waits still apply."""
+        """Stop waiting for the previous batch or a loop. Call ``try_start_batch`` next; other waits still apply."""
         self._state, self.ends_at = _State.FLUSHED, inf
 
     def cancel(self) -> None:
@@ -152,7 +159,7 @@ class BatchDelay:
             self._resume_after_inbox()
         return True
 
-    def _wait_for_callers(self) -> bool:
+    def _wait_for_callers(self, includes_loops: bool) -> bool:
         """Wait until the last caller has been woken, or the queue is full.
 
         One batch for all of them costs little more than a batch for the first, and the main thread does not
@@ -163,9 +170,22 @@ class BatchDelay:
             return False
         if node.proposals.has_at_least(config.max_append_entries, config.max_append_bytes):
             return False
+        if includes_loops:
+            self._burst = node.loop_bursts.try_wait(node.proposals.channel.insist)
+            if self._wait_for_loop():
+                return True
         if not node.runtime.after_callers(node.proposals.channel.insist):
             return False
         self._state, self.ends_at = _CALLERS, node.runtime.now() + MAX_BATCH_DELAY
+        return True
+
+    def _wait_for_loop(self) -> bool:
+        """Start or continue the wait for ``_burst``. A later burst does not extend it."""
+        if self._burst is None or self._node.forwarded_requests:  # Those have already been collected.
+            return False
+        if (ends_at := self._burst.wait_until()) <= self._node.runtime.now():
+            return False
+        self._state, self.ends_at = _LOOP, ends_at
         return True
 
     def _resume_after_inbox(self) -> None:

@@ -21,7 +21,7 @@ BATCH_DELAY = Suite(
         (
             "batch-delay-restarts",
             "core/leader/batch_delay.py",
-            "ended is not _CALLERS and (",
+            "ended not in (_CALLERS, _LOOP) and (",
             "(",
         ),
         (
