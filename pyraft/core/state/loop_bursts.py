@@ -24,8 +24,8 @@ _MAX_WAIT = 0.02
 """The seconds after the first command of a burst for which a batch may wait."""
 _WAIT_PER_COMMAND = 0.001
 """The seconds of waiting that one command justifies. A slower loop is blocked, or busy with other work."""
-_MIN_TIMEOUT = 10 * _MAX_WAIT
-"""No batch waits while a command with a shorter timeout may be pending."""
+SHORT_TIMEOUT = 10 * _MAX_WAIT
+"""No batch waits while a forwarded command with a shorter timeout may be pending."""
 _MAX_COMMANDS = 128
 """A larger batch saves little more, and a coroutine that submits thousands must overlap with their replication."""
 _EXTRA_ITERATIONS = 4
@@ -82,7 +82,12 @@ class Burst:
 
 
 class LoopBursts:
-    """One server's latest burst. A batch waits for it only while its loop is the only caller."""
+    """One server's latest burst. A batch waits for it only while its loop is the only caller.
+
+    Attributes:
+        is_decided: Whether the next batch is known not to wait. Until it starts, callers may skip ``on_command``,
+            which would cost a fast producer up to a tenth of its rate. Read-only.
+    """
 
     def __init__(self, runtime: Runtime, config: Config) -> None:
         self._runtime = runtime
@@ -93,18 +98,18 @@ class LoopBursts:
         self._max_bytes = min(config.max_append_bytes, config.max_proposal_bytes) // 4
         self._burst: Burst | None = None
         self._suspended_until = -inf
+        self.is_decided = False
 
-    def on_command(self, size: int, timeout: float | None) -> None:
-        """Record that the current thread is about to queue a command, which must complete within ``timeout``."""
-        if timeout is not None and timeout < _MIN_TIMEOUT:
-            self._suspend(timeout)
+    def on_command(self, size: int) -> None:
+        """Record that the current thread is about to queue a command of ``size`` bytes."""
         loop, burst = self._running_loop(), self._burst
         if loop is None:
+            self.is_decided = True
             if burst is not None:
-                self._suspend(_MAX_WAIT)
+                self.suspend(_MAX_WAIT)
             return
         if burst is not None and burst.loop() is not loop:
-            self._suspend(_MAX_WAIT)
+            self.suspend(_MAX_WAIT)
             if burst.is_running():
                 return  # Otherwise a blocked loop would keep starting bursts, and accumulate their callbacks.
             burst = None
@@ -112,18 +117,19 @@ class LoopBursts:
             burst = self._burst = Burst(loop, self._runtime.now(), burst.count if burst else 0)
         burst.count += 1
         burst.size += size
-        if burst.count >= self._max_count or burst.size >= self._max_bytes:
+        self.is_decided = is_full = burst.count >= self._max_count or burst.size >= self._max_bytes
+        if is_full:
             burst.release()
 
     def try_wait(self, wake: Callable[[], None]) -> Burst | None:
         """Return the burst for which the next batch should wait, if any. Its release calls ``wake``."""
-        burst = self._burst
+        burst, self.is_decided = self._burst, False
         if burst is None or not self._suspended_until <= self._runtime.now() < burst.wait_until():
             return None
         burst.add_waker(wake)
         return burst
 
-    def _suspend(self, seconds: float) -> None:
+    def suspend(self, seconds: float) -> None:
         """End the current wait, and start no other for ``seconds``."""
         self._suspended_until = max(self._suspended_until, self._runtime.now() + seconds)
         if self._burst is not None:

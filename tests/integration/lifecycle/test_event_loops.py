@@ -27,7 +27,7 @@ def cluster():
 def apply(request, cluster):
     leader = cluster.leader()
     member = cluster.followers(leader)[0] if "follower" in request.param else leader
-    return partial(member.raft.apply, forward=request.param != "local")
+    return partial(member.raft.apply, timeout=WAIT_TIMEOUT, forward=request.param != "local")
 
 
 @pytest.fixture

@@ -22,9 +22,9 @@ class Callers:
         self.bursts = LoopBursts(self.runtime, Config(**settings))
         self.wakeups = []
 
-    def submit(self, count=1, size=1, timeout=None):
+    def submit(self, count=1, size=1):
         for _ in range(count):
-            self.bursts.on_command(size, timeout)
+            self.bursts.on_command(size)
 
     def wait_ms(self):
         """Return how long a batch would wait now, or None if it would not."""
@@ -112,7 +112,7 @@ async def test_another_caller_ends_the_wait_and_briefly_prevents_the_next(other)
     c.submit(2)
     assert c.wait_ms() == 2
     if other == "short timeout":
-        c.submit(timeout=0.02)
+        c.bursts.suspend(0.02)
     else:
         in_thread(c.submit if other == "thread" else from_loop)()
     assert c.wakeups
@@ -125,14 +125,14 @@ async def test_another_caller_ends_the_wait_and_briefly_prevents_the_next(other)
     assert c.wait_ms() == 8
 
 
-@pytest.mark.parametrize(("timeout", "wait_ms"), [(0.199, None), (0.2, 2)])
 @in_loop
-async def test_no_batch_waits_until_a_short_timeout_has_passed(timeout, wait_ms):
+async def test_shorter_suspension_does_not_end_a_longer_one():
     c = Callers()
-    in_thread(lambda: (c.submit(timeout=timeout), c.submit(timeout=0.001)))()
-    c.runtime.at += 0.19
+    c.bursts.suspend(0.1)
+    c.bursts.suspend(0.001)
+    c.runtime.at += 0.09
     c.submit(2)
-    assert c.wait_ms() == wait_ms
+    assert c.wait_ms() is None
 
 
 @pytest.mark.parametrize(
@@ -204,6 +204,15 @@ async def test_another_loop_takes_over(fate):
     assert in_thread(successor)() == (None, 2)
 
 
+@in_loop
+async def test_commands_may_go_unrecorded_only_while_the_next_batch_cannot_wait():
+    c, decided = Callers(), []
+    for step in lambda: in_thread(c.submit)(), c.submit, lambda: c.submit(127), c.wait_ms:
+        step()
+        decided.append(c.bursts.is_decided)
+    assert decided == [True, False, True, False]
+
+
 def test_threads_are_never_awaited():
     c = Callers()
     c.submit(5)
@@ -214,7 +223,7 @@ def test_threads_are_never_awaited():
 async def test_runtime_without_real_threads_ignores_the_loop():
     bursts = LoopBursts(SimpleNamespace(now=lambda: 0.0), Config())
     for _ in range(5):
-        bursts.on_command(1, None)
+        bursts.on_command(1)
     assert bursts.try_wait(print) is None
 
 
@@ -224,7 +233,7 @@ async def test_forwarder_waits_as_long_as_commands_keep_arriving():
 
     def submit(count):
         for _ in range(count):
-            node.loop_bursts.on_command(1, None)
+            node.loop_bursts.on_command(1)
 
     def wait(seconds):
         waits.append(seconds)
