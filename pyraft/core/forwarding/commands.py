@@ -83,7 +83,7 @@ class CommandForwarder(Forwarder[Command]):
     # -- sending --
 
     def _take_arrivals(self) -> None:
-        self._gathering.wait_for_callers(self._arrived)
+        self._gathering.wait_for_callers(self._arrived, self._next_deadline)
         super()._take_arrivals()
 
     def _advance(self) -> None:

@@ -34,8 +34,12 @@ class GatherEstimate:
         self._uninterrupted = 0
         self.delay_s = 0.0
 
-    def wait_for_callers(self, arrived: Sized) -> None:
-        """Wait for the callers that are about to submit, like the leader's ``BatchDelay``."""
+    def wait_for_callers(self, arrived: Sized, deadline: float) -> None:
+        """Wait for the callers that are about to submit, like the leader's ``BatchDelay``.
+
+        Args:
+            deadline: When the first pending command expires. The wait for an event loop ends by then.
+        """
         runtime, proposals = self._node.runtime, self._node.proposals
         all_woken = runtime.signal()
 
@@ -45,7 +49,7 @@ class GatherEstimate:
                 proposals.channel.insist()
 
         if (burst := self._node.loop_bursts.try_wait(all_woken.set)) is not None:
-            while (now := runtime.now()) < (until := burst.wait_until()):
+            while (now := runtime.now()) < (until := min(burst.wait_until(), deadline)):
                 all_woken.wait(until - now)
         elif (
             runtime.after_callers(on_woken)

@@ -227,8 +227,9 @@ async def test_runtime_without_real_threads_ignores_the_loop():
     assert bursts.try_wait(print) is None
 
 
+@pytest.mark.parametrize(("expires_in", "expected"), [(1, [0.002, 0.003]), (0.001, [0.001])])
 @in_loop
-async def test_forwarder_waits_as_long_as_commands_keep_arriving():
+async def test_forwarder_waits_while_commands_arrive_and_none_expires(expires_in, expected):
     node, arrivals, waits = server(), [3, 0], []
 
     def submit(count):
@@ -242,6 +243,6 @@ async def test_forwarder_waits_as_long_as_commands_keep_arriving():
 
     node.runtime.signal = lambda: SimpleNamespace(wait=wait, set=lambda: None)
     submit(2)
-    GatherEstimate(node).wait_for_callers([])
+    GatherEstimate(node).wait_for_callers([], node.runtime.at + expires_in)
 
-    assert waits == pytest.approx([0.002, 0.003])
+    assert waits == pytest.approx(expected)
