@@ -28,6 +28,8 @@ SHORT_TIMEOUT = 10 * _MAX_WAIT
 """No batch waits while a forwarded command with a shorter timeout may be pending."""
 _MAX_COMMANDS = 128
 """A larger batch saves little more, and a coroutine that submits thousands must overlap with their replication."""
+_MAX_AGE = 0.25
+"""The seconds after which a burst no longer predicts the size of the next one."""
 _EXTRA_ITERATIONS = 4
 """A web server takes up to this many iterations from one response to the handler of that client's next request."""
 
@@ -40,12 +42,13 @@ class Burst:
         has_ended: Whether the loop has reached the end of the burst. The wait for it may be over earlier.
     """
 
-    def __init__(self, loop: AbstractEventLoop, now: float, previous_count: int) -> None:
+    def __init__(self, loop: AbstractEventLoop, now: float, previous: Burst | None) -> None:
         self.loop = ref(loop)
         self.has_ended = False
-        self.count = self.size = 0
-        self._previous_count = previous_count
-        self._started_at = now
+        self.count: int = 0
+        self.size = 0
+        self._started_at: float = now
+        self._previous_count = previous.count if previous and now < previous._started_at + _MAX_AGE else 0
         self._is_released = False
         self._wakers: list[Callable[[], None]] = []
         loop.call_soon(self._after_iteration, loop, _EXTRA_ITERATIONS)
@@ -114,7 +117,7 @@ class LoopBursts:
                 return  # Otherwise a blocked loop would keep starting bursts, and accumulate their callbacks.
             burst = None
         if burst is None or burst.has_ended:
-            burst = self._burst = Burst(loop, self._runtime.now(), burst.count if burst else 0)
+            burst = self._burst = Burst(loop, self._runtime.now(), burst)
         burst.count += 1
         burst.size += size
         self.is_decided = is_full = burst.count >= self._max_count or burst.size >= self._max_bytes

@@ -35,6 +35,7 @@ def endless_waits(monkeypatch):
     """Make a test fail if it depends on the clock to end a wait."""
     monkeypatch.setattr(loop_bursts, "_MAX_WAIT", ENDLESS)
     monkeypatch.setattr(loop_bursts, "_WAIT_PER_COMMAND", ENDLESS)
+    monkeypatch.setattr(loop_bursts, "_MAX_AGE", ENDLESS)
 
 
 def results(futures):

@@ -87,6 +87,17 @@ async def test_callers_that_do_not_return_are_awaited_briefly_and_once():
     assert c.wait_ms() is None
 
 
+@pytest.mark.parametrize(("idle_s", "wait_ms"), [(0.24, 5), (0.25, None)])
+@in_loop
+async def test_previous_burst_is_forgotten_after_an_idle_period(idle_s, wait_ms):
+    c = Callers()
+    c.submit(5)
+    await iterations(1)
+    c.runtime.at += idle_s
+    c.submit()
+    assert c.wait_ms() == wait_ms
+
+
 @in_loop
 async def test_blocked_loop_is_awaited_only_once():
     c = Callers()
