@@ -90,7 +90,8 @@ class Config:
     """The maximum number of commands in the leader's proposal queue.
 
     The queue holds the commands that ``apply()`` has accepted but that are not yet in the log. When the queue
-    is full, ``apply()`` waits.
+    is full, ``apply()`` waits, or fails on an event loop. The same limit applies to each member's forwarded
+    commands. Those count until shortly after their results, so allow for twice the number of concurrent callers.
     """
 
     max_proposal_bytes: int = 64 * 1024 * 1024
