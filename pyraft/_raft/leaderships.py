@@ -15,6 +15,7 @@ class Leadership:
     """One term in which this server leads, from ``Raft.leaderships``.
 
     ``async with`` cancels its block when the leadership is lost, and absorbs that cancellation but no other.
+    If the block awaits ``lost``, that wait is canceled, and a ``finally`` clause around it runs to its end.
 
     A loop must also test ``lost.done()`` and handle ``RaftError``, in a coroutine as well as in a thread. The block
     is canceled only once, and ``asyncio.wait_for`` or a task group can drop a cancellation that coincides with an
@@ -46,7 +47,7 @@ class Leadership:
     async def __aenter__(self) -> Self:
         block = CancelOnLoss()
         self._blocks.append(block)
-        self._lost.add_waker(block.on_lost)
+        self._lost._add_guard(block)
         return self
 
     async def __aexit__(
@@ -58,7 +59,7 @@ class Leadership:
         # An asynchronous generator can be closed by another task than the one that entered the block.
         block = ([each for each in blocks if each.task is asyncio.current_task()] or blocks)[-1]
         self._blocks.remove(block)
-        self._lost._remove_waker(block.on_lost)
+        self._lost._remove_guard(block)
         return block.disarm(error)
 
     def __repr__(self) -> str:

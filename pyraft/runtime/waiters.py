@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -124,7 +124,8 @@ class CancelOnLoss:
     ``TaskGroup`` whose child fails can leave it raised permanently. So the guard also marks its own cancellation.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_released: Callable[[], bool] = lambda: False) -> None:
+        """Guard the current task. An end for which ``is_released`` returns True is not a loss."""
         import asyncio
 
         task = asyncio.current_task()
@@ -133,6 +134,7 @@ class CancelOnLoss:
         self._loop = asyncio.get_running_loop()
         self._cancelling = self._cancelling_at_loss = task.cancelling()
         self._message = f"the lock or leadership was lost (guard {id(self):#x})"
+        self._is_released = is_released
         self._has_begun = False
         self._has_cancelled = False
         self._is_disarmed = False
@@ -144,8 +146,22 @@ class CancelOnLoss:
         except RuntimeError:
             pass  # The loop is closed, so the task is no longer running.
 
+    def cancel_here(self) -> Iterator[None]:
+        """Deliver the cancellation now, if the guarded task is about to return from its wait for the loss.
+
+        The task can get there first: the future may be done already, or the loop may wake it together with the
+        waiters of an earlier future. The cancellation would then interrupt the cleanup that follows the wait.
+        """
+        from asyncio import current_task
+
+        task = current_task()
+        if task is not None and task.get_loop() is self._loop:
+            self._begin_cancel()
+            if task is self.task or task.cancelling():  # A cancellation passes to the task that is awaited.
+                yield
+
     def _begin_cancel(self) -> None:
-        if self._has_begun:  # A lock may report its loss twice.
+        if self._has_begun or self._is_released():
             return
         self._has_begun = True
         self._cancelling_at_loss = self.task.cancelling()
@@ -318,7 +334,7 @@ class LoopWaker:
         self._is_scheduled = False  # clear first, so that a waiter that is queued later schedules a new call
         remaining = len(self._ready)
         try:
-            while remaining:
+            while remaining and self._ready:  # A task that reenters the loop may have woken the rest.
                 remaining -= 1
                 self._ready.popleft().wake()
         finally:

@@ -10,6 +10,7 @@ import threading
 import weakref
 from collections import deque
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -470,6 +471,37 @@ def test_canceled_await_affects_neither_future_nor_other_waiters():
         return await other
 
     assert asyncio.run(main()) == "done"
+
+
+@pytest.mark.parametrize("order", [["waker", "task"], ["task", "waker"], ["waker", "task", "task 2"]])
+def test_tasks_and_wakers_are_woken_in_the_order_in_which_they_began_to_wait(order):
+    async def wait(name):
+        await f
+        woken.append(name)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        async with asyncio.TaskGroup() as tasks:
+            for name in order:
+                if name == "waker":
+                    f.add_waker(lambda: loop.call_soon(woken.append, "waker"))
+                else:
+                    tasks.create_task(wait(name))
+                    await asyncio.sleep(0)
+            f.set_result(None)
+
+    f, woken = future(), []
+    asyncio.run(main())
+    assert woken == order
+
+
+def test_a_task_may_reenter_the_loop_while_others_wait_to_be_woken():
+    with closing(asyncio.new_event_loop()) as loop:
+        waker, woken = get_loop_waker(loop), []
+        waker.schedule(SimpleNamespace(wake=waker._wake_all))  # as under nest_asyncio
+        waker.schedule(SimpleNamespace(wake=lambda: woken.append("second")))
+        waker._wake_all()
+    assert woken == ["second"]
 
 
 def test_canceled_awaits_leave_no_waiter_behind():

@@ -758,9 +758,10 @@ class Hold:
         """
         if not self._tracker.mark_gone(self._ticket):
             return False
+        callbacks = self._loss_callbacks  # A waiter of ``lost`` may release the hold, which discards them.
         # An exception must not keep the session's other holders from being notified.
         run_safely(partial(self.lost.set_result, None))
-        for call in self._loss_callbacks:
+        for call in callbacks:
             run_safely(call)
         return True
 

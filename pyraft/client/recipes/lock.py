@@ -163,8 +163,8 @@ class Lock:
 
     async def __aenter__(self) -> Hold:
         hold = await self._request(self._timeout)
-        guard = CancelOnLoss()
-        hold.when_lost(guard.on_lost)
+        guard = CancelOnLoss(lambda: hold._was_released)
+        hold.lost._add_guard(guard)
         self._push_block(hold, guard)
         return hold
 
@@ -177,6 +177,8 @@ class Lock:
         block = self._pop_block()
         hold, guard = block.hold, block.guard
         was_lost = hold.is_lost
+        if guard is not None:
+            hold.lost._remove_guard(guard)
         canceled_by_loss = guard is not None and guard.disarm(error)
         released = hold.leave()
         released.ignore_error()  # A cancellation or a lost lock may keep this task from awaiting it.

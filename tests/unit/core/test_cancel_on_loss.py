@@ -243,3 +243,60 @@ def test_a_loss_that_is_reported_twice_cancels_once():
         assert not guard.task.cancelling()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("run", [lambda work: work, asyncio.create_task], ids=["inline", "own task"])
+@pytest.mark.parametrize("miscounts", [False, True])
+@pytest.mark.parametrize("moment", ["during the wait", "before the wait", "with another future"])
+@pytest.mark.parametrize("kind", ["leadership", "lock"])
+def test_the_cleanup_after_a_wait_for_the_loss_runs_to_its_end(server, kind, moment, miscounts, run):
+    async def work(lost, lose):
+        other = client._context.new_future("other")
+        waiter = asyncio.ensure_future(other)
+        await (omit_uncancel() if miscounts else turns(1))
+        if moment == "with another future":
+            asyncio.get_running_loop().call_soon(other.set_result, None)
+        lose() if moment == "before the wait" else asyncio.get_running_loop().call_soon(lose)
+        try:
+            await lost
+        finally:
+            await turns(5)
+            events.append("cleaned up")
+            waiter.cancel()
+
+    async def main():
+        if kind == "leadership":
+            async with Leadership(1, client._context.new_future("leadership")) as leadership:
+                await run(work(leadership.lost, lambda: leadership.lost.set_result(None)))
+            assert not leadership.lost._guards
+        else:
+            with pytest.raises(LockLostError):
+                async with client.lock(f"{moment} {miscounts}") as hold:
+                    await run(work(hold.lost, hold.lose))
+        await turns(3)
+
+    events = []
+    with server.client(timeout=WAIT_TIMEOUT) as client:
+        asyncio.run(main())
+    assert events == ["cleaned up"]
+
+
+def test_a_release_inside_the_block_cancels_nothing(server):
+    async def main():
+        async with client.lock("released") as hold:
+            await hold.release()
+            await hold.lost
+            await turns(3)
+            return "finished"
+
+    with server.client(timeout=WAIT_TIMEOUT) as client:
+        assert asyncio.run(main()) == "finished"
+
+
+def test_loss_callbacks_run_after_lost_is_done_even_if_its_waiter_releases_the_hold(server):
+    with server.client(timeout=WAIT_TIMEOUT) as client:
+        hold, seen = client.lock("callbacks").acquire().result(), []
+        hold.when_lost(lambda: seen.append(hold.lost.done()))
+        hold.lost.add_waker(hold.release)
+        hold.lose()
+    assert seen == [True]
