@@ -35,7 +35,7 @@ from .core.rules.log_checksum import unique_noop_data
 from .core.snapshot.disk_startup import check_not_on_disk, closed_on_failure, find_base, open_disk_state
 from .core.snapshot.startup import check_reaches, restore_newest
 from .core.state.node_log import NodeLog
-from .core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_hard_state
+from .core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_checksums, load_hard_state
 from .errors import (
     EMPTY_START,
     ConfigError,
@@ -180,7 +180,10 @@ def _recover_with_snapshot(
             f"refused to recover cluster with no initial state: the stores of {config.local_id} are empty. "
             "Check that this is the right directory"
         )
-    log = NodeLog(log_store, position, b"" if restored is None else restored.lineage)
+    log = NodeLog(
+        log_store, position, b"" if restored is None else restored.lineage, load_checksums(stable_store)
+    )
+    log.check_may_discard()
     is_understood = _check_entries(fsm, log, position.index + 1)
     directory = _data_directory(log_store, snapshot_store)
     is_understood &= _apply_all(runtime, config, fsm, log, restored, directory)
@@ -214,6 +217,7 @@ def _recover_with_snapshot(
     if hard_state.catch_up is not None:
         _save_hard_state(stable_store, replace(hard_state, catch_up=None))
     allow_empty_log(stable_store)
+    log.discard_replaced()
     log.reset(log.last)
 
 
@@ -286,6 +290,7 @@ def recover_members(
     check_stores_available(log_store, stable_store, server_id)
     runtime = ThreadRuntime() if runtime is None else runtime
     log = _open_log_for_recovery(server_id, log_store, stable_store, snapshot_store)
+    log.discard_replaced()
     hard_state = load_hard_state(stable_store)
     hard_state = replace(hard_state, term=_unused_term(hard_state, log.last, server_id), voted_for=None)
     # Save the term before the entries, so that this server cannot vote in that term for a candidate that
@@ -304,6 +309,8 @@ def open_log(
 ) -> NodeLog:
     """Open the log with the checks of a start that need no state machine. This function is internal.
 
+    It changes nothing. ``NodeLog.discard_replaced`` deletes the entries that a start would delete.
+
     Raises:
         StorageError: If the server could not start from the stores.
     """
@@ -312,7 +319,7 @@ def open_log(
     else:
         base = restore_newest(snapshot_store, DiscardingFSM(), server_id, log_store)
     position = START_OF_LOG if base is None else LogPosition(base.term, base.index)
-    log = NodeLog(log_store, position, b"" if base is None else base.lineage)
+    log = NodeLog(log_store, position, b"" if base is None else base.lineage, load_checksums(stable_store))
     check_reaches(snapshot_store, base if base is not None and base.id else None, log.last, log_store)
     log.check_reaches_commit(server_id)
     return log

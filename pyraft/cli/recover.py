@@ -101,7 +101,7 @@ def _check_custom_stores(options: Namespace, state: StoppedServer) -> None:
         raise CorruptStoreError(f"{finding}.")
     last = store.last_index()
     with without_logging():
-        open_log(store.server_id or "", store, store, state.snapshots)
+        open_log(store.server_id or "", store, store, state.snapshots).discard_replaced()
     # A snapshot does not record its server, so another server's snapshot could replace the only log.
     if options.snapshot_store and store.last_index() != last:
         raise ConfigError(

@@ -143,6 +143,7 @@ class Node:
                 state = NodeState(config.local_id, log_store, stable_store, restored, hard_state)
                 check_reaches(snapshot_store, restored, state.log.last, log_store)
                 state.check_hard_state()
+                state.log.discard_replaced()
             else:
                 state, restored, replayed = open_disk_state(
                     runtime,
@@ -384,6 +385,7 @@ class Node:
         """Request shutdown, waiting up to ``grace`` seconds for user code to return."""
         if grace is not None:  # A later shutdown() without a grace period, as in __exit__, must not reset it.
             self._grace = grace
+        self.backups.stop()  # The end of the leadership would otherwise let a waiting backup proceed.
         self._inbox.put(StopRequested())
 
     def stop_unstarted(self) -> None:
@@ -440,7 +442,8 @@ class Node:
         """Run one role after another until one requests a stop. Each transition creates a new role object."""
         context = self.context
         finish_catch_up(context)
-        context.compact()  # The previous run may have stopped between a snapshot and its compaction.
+        if not context.state.log.has_foreign_snapshot:  # The right snapshot may still need the entries.
+            context.compact()  # The previous run may have stopped between a snapshot and its compaction.
         context.spawn(
             "progress",
             partial(self.coordinator.progress.run, self._threads.fsm_stack, self._threads.snapshot_stack),

@@ -22,6 +22,7 @@ QUICK = (
     "tests/integration/server/test_hosts.py",
     "tests/integration/server/test_http.py",
     "tests/integration/server/test_sqlite_commands.py",
+    "tests/integration/snapshots/test_foreign_snapshots.py",
     "tests/integration/snapshots/test_snapshots.py",
     "tests/integration/transport/test_tcp_clusters.py",
     "tests/e2e/cli/test_offline.py",

@@ -62,6 +62,8 @@ class ReadScript(SimCluster):
     def _bootstrap(self, server):
         server.settings = dict(self._settings.get(server.id, {}))
         server.disk.conditions.commit_time = _HOP
+        # ``settle`` would take the occasional long delay for idleness.
+        server.disk.draw_snapshot_create_time = lambda: _HOP
         super()._bootstrap(server)
 
     def __getitem__(self, id):

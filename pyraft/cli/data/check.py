@@ -162,7 +162,9 @@ def _startup_errors(state: StoppedServer) -> Iterator[str]:
     """Yield the error that the files would cause at startup, if there is one."""
     try:
         with without_logging():
-            open_log(state.store.server_id or "", state.store, state.store, state.snapshots)
+            open_log(
+                state.store.server_id or "", state.store, state.store, state.snapshots
+            ).discard_replaced()
     except RaftError as error:
         yield _finding(error)
 

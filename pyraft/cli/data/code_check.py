@@ -224,6 +224,7 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
     """Restore the snapshot, or open a copy of the state on disk, and return a runner at that position."""
     runtime, store, id, disk = ThreadRuntime(), state.store, state.store.server_id or "", None
     entries = open_log(id, store, store, state.snapshots)
+    entries.discard_replaced()  # The store is a view, which only hides them.
     if (on_disk := disk_state(fsm)) is not None:
         disk = DiskFsm(runtime, on_disk, _copy_state(Path(str(store.directory), STATE_FOLDER), opened))
         opened.callback(disk.close)

@@ -163,3 +163,11 @@ def find_mismatch(
         if own is not None and own.term == checkpoint.term and own.value != checkpoint.value:
             return checkpoint
     return None
+
+
+def origin_of(lineage: bytes) -> Checkpoint | None:
+    """Return the checkpoint that identifies the cluster of the encoded checksums, or None if it is unknown."""
+    checksums = decode_checksums(lineage)
+    if checksums is None or checksums.since:
+        return None
+    return next((each for each in checksums.checkpoints if each.last_index == ORIGIN_INDEX), None)

@@ -142,6 +142,7 @@ def open_disk_state(
     if position.last_index:
         _check_matches(disk, position, state.log)
 
+    state.log.discard_replaced()
     if restored is not None:
         disk.commit(*position)
         _log.info("restored snapshot=%s index=%d [id=%s]", restored.id, restored.index, server_id)

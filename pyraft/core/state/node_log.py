@@ -16,6 +16,7 @@ deleted, so a reader that fails to find an entry can always see that a snapshot 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
@@ -25,9 +26,11 @@ from ...log import Log
 from ...logstore.base import LogStore
 from ...runtime.limits import Limits
 from ..rules.election import START_OF_LOG, LogPosition
-from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, decode_checksums
+from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, decode_checksums, origin_of
 from .log_checksum import CACHE_INTERVAL_ENTRIES, RunningChecksum
 from .log_sizes import LogSizes
+
+_log = logging.getLogger(__name__)
 
 _SMALL_CHUNK_BYTES = 64 * 1024
 _READ_BYTES = 1024 * 1024
@@ -64,6 +67,7 @@ class NodeLog:
         sizes: The approximate size index.
         checksum: The running checksum.
         limits: The limits on the in-memory tail.
+        has_foreign_snapshot: Whether the snapshot at startup named another cluster than the saved checksums.
     """
 
     limits = Limits()
@@ -73,19 +77,23 @@ class NodeLog:
         store: LogStore,
         snapshot: LogPosition = START_OF_LOG,
         lineage: bytes = b"",
-        load_checksums: Callable[[], bytes] = bytes,
+        saved: bytes = b"",
     ) -> None:
-        """Open the log, and discard its entries if they end before ``snapshot`` or conflict with it.
+        """Open the log without changing the store.
+
+        If the entries end before ``snapshot`` or conflict with it, the log continues after the snapshot. The
+        caller checks that position, and must call ``discard_replaced`` before it writes.
 
         Args:
             lineage: The encoded log checksums from the snapshot's metadata.
-            load_checksums: Returns the most recently saved checksums. Called only if the log is too long to
-                reread.
+            saved: The most recently saved checksums.
 
         Raises:
-            StorageError: If the store cannot be read, its first and last indexes are inconsistent, or there
-                is a gap between the snapshot and the log.
+            StorageError: If the store cannot be read, its first and last indexes are inconsistent, there is a
+                gap between the snapshot and the log, or the snapshot of another cluster would replace the log.
         """
+        self.has_foreign_snapshot = len({origin_of(lineage), origin_of(saved)} - {None}) > 1
+        self._replaced: tuple[int, int] | None = None  # The first and last index for ``discard_replaced``.
         self._store = store
         self.snapshot = snapshot
         self._recent: tuple[_Chunk, ...] = ()
@@ -105,7 +113,13 @@ class NodeLog:
             self.last = LogPosition(self.stored(last_index).term, last_index)
             self._check_snapshot_matches(lineage)
             self._reconcile_with_snapshot()
-        self._compute_checksum(lineage, load_checksums)
+        if self.has_foreign_snapshot:
+            _log.warning(
+                "the snapshot at index %d belongs to another cluster than the one in which this server last "
+                "committed. Unless you have just corrected its snapshot store, stop the server and check that store",
+                snapshot.index,
+            )
+        self._compute_checksum(lineage, b"" if self.has_foreign_snapshot else saved)
 
     def _read_bounds(self) -> tuple[int, int]:
         try:
@@ -156,7 +170,7 @@ class NodeLog:
         return None
 
     def _reconcile_with_snapshot(self) -> None:
-        """Finish a snapshot installation that crashed before the old log was discarded."""
+        """Continue after the snapshot if its installation crashed before the old log was discarded."""
         snapshot = self.snapshot
         if self.first_index > snapshot.index + 1:
             raise CorruptStoreError(
@@ -168,9 +182,30 @@ class NodeLog:
         if is_short or (
             self.first_index <= snapshot.index and self.stored(snapshot.index).term != snapshot.term
         ):
-            self.reset(snapshot)
+            self.check_may_discard()
+            self._replaced, self.first_index = (self.first_index, self.last.index), 0
+            self.reset(snapshot)  # This deletes nothing, because the log now counts as empty.
 
-    def _compute_checksum(self, lineage: bytes, load_checksums: Callable[[], bytes]) -> None:
+    def check_may_discard(self) -> None:
+        """Raise ``CorruptStoreError`` if the log has entries, and the snapshot belongs to another cluster."""
+        if self.has_foreign_snapshot and self.first_index:
+            raise CorruptStoreError(
+                f"the snapshot at index {self.snapshot.index} and the log belong to different clusters, and "
+                f"using the snapshot would delete entries {self.first_index} to {self.last.index}. Nothing was "
+                "changed; restore the correct snapshot directory, or correct the location of the snapshot store"
+            )
+
+    def discard_replaced(self) -> None:
+        """Delete the entries that the snapshot replaced when the log was opened, if there are any.
+
+        Raises:
+            StorageError: If the store fails.
+        """
+        replaced, self._replaced = self._replaced, None
+        if replaced is not None:
+            self._store_call("delete all entries", self._store.delete_range, *replaced)
+
+    def _compute_checksum(self, lineage: bytes, saved: bytes) -> None:
         """Compute the log's checksum, starting from the snapshot's checksum if it has one."""
         checksum = self.checksum
         checksum.reset(self.snapshot, lineage)
@@ -178,7 +213,7 @@ class NodeLog:
             checksum.reset(START_OF_LOG, b"")
         try:
             if self.last.index - checksum.end > CHECKSUM_SAVE_INTERVAL:
-                self._resume_checksum(load_checksums())
+                self._resume_checksum(saved)
             # Read in batches, because the checksum is cached at the end of each one.
             while (first := checksum.end + 1) <= self.last.index:
                 last = min(checksum.end + CACHE_INTERVAL_ENTRIES, self.last.index)
@@ -362,7 +397,7 @@ class NodeLog:
             StorageError: If the write fails. The entries may or may not be stored, so the server must stop.
         """
         logs, self._unwritten = self._unwritten, ()
-        self._store.stage_commit_index(commit_index)
+        self._store_call("stage the commit index", self._store.stage_commit_index, commit_index)
         self._store_call("append entries", self._store.store_logs, logs)
         if not self.first_index:
             self.first_index = logs[0].index
@@ -378,7 +413,7 @@ class NodeLog:
         """
         first = logs[0].index
         kept = self._recent
-        self._store.stage_commit_index(commit_index)
+        self._store_call("stage the commit index", self._store.stage_commit_index, commit_index)
         if first > self.last.index:
             self._store_call("append entries", self._store.store_logs, logs)
         else:

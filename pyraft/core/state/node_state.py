@@ -18,7 +18,7 @@ from ...runtime.overrides import find_override
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...status import RaftState as RaftState
 from ..rules.election import MAX_TERM, START_OF_LOG, CatchUpTarget, HardState, LogPosition
-from ..rules.log_checksum import ORIGIN_INDEX
+from ..rules.log_checksum import ORIGIN_INDEX, origin_of
 from ..rules.membership import Configurations
 from .checkpoint import NewerRecordError, load_checkpoint, save_checkpoint
 from .node_log import CHECKSUM_SAVE_INTERVAL, NodeLog
@@ -53,7 +53,7 @@ class NodeState:
         snapshot: SnapshotMeta | None = None,
         hard_state: HardState | None = None,
     ) -> None:
-        """Load the state from the stores.
+        """Load the state from the stores. The caller checks it, and then calls ``log.discard_replaced``.
 
         Args:
             snapshot: The latest readable snapshot, or None.
@@ -71,7 +71,10 @@ class NodeState:
         self._stable = stable_store
         self.hard_state = hard_state or load_hard_state(stable_store)
         lineage = b"" if snapshot is None else snapshot.lineage
-        self.log = NodeLog(log_store, position, lineage, lambda: stable_store.get(_CHECKSUM_KEY) or b"")
+        saved = load_checksums(stable_store)
+        self.log = NodeLog(log_store, position, lineage, saved)
+        self._saved_origin = origin_of(saved)
+        self._is_origin_compared = False
         self.next_checksum_save = position.index + CHECKSUM_SAVE_INTERVAL
         self._commit_before_start = self.log.check_reaches_commit(server_id)
         self.configurations = _read_configurations(log_store, self.log, snapshot)
@@ -217,11 +220,22 @@ class NodeState:
                 f"{self.log.last.index}. Keep its data directory and report a bug: Raft forbids this (§5.3)."
             )
         # Save first. During the write, a leader would otherwise report a commit that its read indexes lack.
-        if index >= self.next_checksum_save:
+        if is_due := index >= self.next_checksum_save:
             self.next_checksum_save = index + CHECKSUM_SAVE_INTERVAL
+        if self._has_new_origin(index) or is_due:
             self._save_checksum(LogPosition(self.log.term_at(index) or 0, index))
         self.commit_index = index
         self.configurations = self.configurations.with_commit(index)
+
+    def _has_new_origin(self, committed: int) -> bool:
+        """Return True once, if the cluster's ID is known and the saved checksums do not have it.
+
+        After compaction, only that record shows a start that a snapshot belongs to another cluster.
+        """
+        if self._is_origin_compared or committed < ORIGIN_INDEX or self.log.checksum.since:
+            return False
+        self._is_origin_compared = True
+        return origin_of(self.log.checksum.encode()) not in (None, self._saved_origin)
 
     def _save_checksum(self, committed: LogPosition) -> None:
         try:
@@ -244,7 +258,7 @@ class NodeState:
 
     def load_disputes(self) -> bytes:
         """Return the value that ``save_disputes`` stored last, or nothing."""
-        return self._stable.get(_DISPUTES_KEY) or b""
+        return _load(self._stable, _DISPUTES_KEY, "the divergence reports") or b""
 
     def save_disputes(self, encoded: bytes) -> None:
         """Store the known mismatches between the outcomes of commands.
@@ -299,18 +313,34 @@ _ON_DISK_OFFSET = 4
 _NEWEST_VERSION = 8
 
 
+def _load(stable_store: StableStore, key: bytes, description: str) -> bytes | None:
+    try:
+        return stable_store.get(key)
+    except NodeFailedError:
+        raise
+    except Exception as error:
+        raise StorageError(f"failed to read {description} from the stable store: {error}") from error
+
+
+def load_checksums(stable_store: StableStore) -> bytes:
+    """Return the saved log checksums, or nothing if they are missing or corrupt.
+
+    Raises:
+        StorageError: If the store cannot be read.
+    """
+    try:
+        return _load(stable_store, _CHECKSUM_KEY, "the log checksum") or b""
+    except CorruptStoreError:  # The first commit writes the record again.
+        return b""
+
+
 def load_hard_state(stable_store: StableStore) -> HardState:
     """Load the hard state from ``stable_store``, or return the initial state (term 0) if there is none.
 
     Raises:
         StorageError: If the record cannot be read or decoded.
     """
-    try:
-        record = stable_store.get(HARD_STATE_KEY)
-    except NodeFailedError:
-        raise
-    except Exception as error:
-        raise StorageError(f"failed to read the term and vote from the stable store: {error}") from error
+    record = _load(stable_store, HARD_STATE_KEY, "the term and vote")
     if record is None:
         return HardState()
     if record and not 1 <= record[0] <= _NEWEST_VERSION:

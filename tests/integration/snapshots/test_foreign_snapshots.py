@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+from unittest.mock import patch
+
 import pytest
 
 from pyraft import CorruptStoreError, Raft
+from pyraft.logstore import LMDBStore
+from pyraft.snapshots import FileSnapshotStore
+from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm
 from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support import snapshot_histories as histories
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config
+from tests.support.recovery_scripts import either_state
+from tests.support.releases import code_of
 
 
 def start(directory, fsm):
@@ -50,3 +63,122 @@ def test_foreign_snapshots_do_not_replace_state(tmp_path, others):
     with start(tmp_path / "ours", fsm) as raft:
         raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
         assert fsm.applied == [*ours, b"behind the snapshot"]
+
+
+def compacted_cluster(root, fsm, value, count):
+    """Leave a snapshot after ``count`` commands, and a compacted log with ten more."""
+    with histories.member(root, fsm) as raft:
+        histories.write(raft, "early", count)
+        raft.snapshot().result(WAIT_TIMEOUT)
+        histories.write(raft, value, 10)
+    return root / "n1"
+
+
+def log_bounds(root):
+    with closing(LMDBStore(root / "n1")) as store:
+        return store.first_index(), store.last_index()
+
+
+def forget_cluster_id(root):
+    with closing(LMDBStore(root / "n1")) as store:
+        store.set(b"LogChecksum", b"")
+
+
+@either_state
+@pytest.mark.parametrize("use", [histories.member, histories.recover])
+def test_a_newer_foreign_snapshot_does_not_replace_a_compacted_log(tmp_path, fsm, use):
+    ours = compacted_cluster(tmp_path, fsm, "ours", 35)
+    theirs = compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100)
+    before = log_bounds(tmp_path)
+    shutil.rmtree(ours / "state", ignore_errors=True)  # A state on disk would show the mistake too.
+
+    with pytest.raises(CorruptStoreError, match=r"different clusters.*would delete entries"):
+        use(tmp_path, fsm, snapshots=theirs)
+
+    assert log_bounds(tmp_path) == before
+    histories.check(tmp_path, fsm)
+
+
+def test_a_recovery_checks_a_state_on_disk_before_it_deletes_the_log(tmp_path):
+    compacted_cluster(tmp_path, OnDiskKvFsm, "ours", 35)
+    theirs = compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100)
+    forget_cluster_id(tmp_path)
+    before = log_bounds(tmp_path)
+    with pytest.raises(CorruptStoreError, match="another cluster"):
+        histories.recover(tmp_path, OnDiskKvFsm, snapshots=theirs)
+    assert log_bounds(tmp_path) == before
+
+
+def test_the_corrected_setting_works_after_a_start_on_an_older_foreign_snapshot(
+    tmp_path, caplog, monkeypatch
+):
+    def cluster_id(snapshots=None):
+        with histories.member(tmp_path, KvFsm, snapshots=snapshots) as raft:
+            raft.read_index(WAIT_TIMEOUT).result()
+            return raft._state.cluster_id
+
+    monkeypatch.setattr("pyraft.core.state.node_log.CHECKSUM_SAVE_INTERVAL", 4)  # Resume from the record.
+    compacted_cluster(tmp_path, KvFsm, "ours", 35)
+    theirs = compacted_cluster(tmp_path / "other", KvFsm, "theirs", 40)
+    own = cluster_id()
+    with pytest.raises(CorruptStoreError, match="different clusters"):
+        histories.recover(tmp_path, KvFsm, snapshots=theirs)
+    caplog.clear()
+
+    assert [cluster_id(theirs) == own, cluster_id() == own] == [False, True]
+    histories.check(tmp_path, KvFsm)
+    assert caplog.text.count("belongs to another cluster") == 2
+
+
+@either_state
+@pytest.mark.parametrize("lost", ["term", "commit", "snapshot"])
+def test_a_refused_start_keeps_the_log_that_the_snapshot_would_replace(tmp_path, fsm, lost):
+    histories.interrupted_restore(tmp_path, fsm)
+    before, stored = log_bounds(tmp_path), LMDBStore.get
+    loss = {
+        "term": (LMDBStore, "get", lambda self, key: None if key == b"Ballot" else stored(self, key)),
+        "commit": (LMDBStore, "get_commit_index", lambda self: 1000),
+        "snapshot": (FileSnapshotStore, "unreadable", lambda self: [(9, 1000)]),
+    }
+    with patch.object(*loss[lost]), pytest.raises(CorruptStoreError, match="lost"):
+        histories.member(tmp_path, fsm)
+    assert log_bounds(tmp_path) == before
+
+
+def test_the_cluster_id_is_saved_only_if_it_is_missing(tmp_path):
+    def saves():
+        with patch.object(LMDBStore, "set", autospec=True, side_effect=LMDBStore.set) as save:
+            compacted_cluster(tmp_path, KvFsm, "ours", 3)
+        return [call.args[1] for call in save.call_args_list].count(b"LogChecksum")
+
+    assert [saves(), saves()] == [1, 0]
+    forget_cluster_id(tmp_path)
+    assert saves() == 1
+    (tmp_path / "no lineage").touch()
+    assert saves() == 0
+
+
+@either_state
+@pytest.mark.parametrize("history", histories.HISTORIES)
+def test_a_harmless_history_is_neither_refused_nor_reported(tmp_path, caplog, history, fsm):
+    history(tmp_path, fsm)
+    histories.check(tmp_path, fsm)
+    assert "another cluster" not in caplog.text
+
+
+@pytest.mark.slow
+@either_state
+@pytest.mark.parametrize("history", histories.HISTORIES)
+def test_a_harmless_history_survives_going_back_a_release_and_forward_again(tmp_path, caplog, history, fsm):
+    def previous_release(function, root):
+        environment = {**os.environ, "PYTHONPATH": str(code_of("31adf864"))}
+        command = [sys.executable, "-P", histories.__file__, function.__name__, root, fsm.__name__]
+        subprocess.run(command, env=environment, check=True, timeout=WAIT_TIMEOUT)
+
+    (new := tmp_path / "new").mkdir()
+    previous_release(history, tmp_path)
+    histories.check(tmp_path, fsm)
+    history(new, fsm)
+    previous_release(histories.check, new)
+    histories.check(new, fsm)
+    assert "another cluster" not in caplog.text
