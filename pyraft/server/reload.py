@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable
+from math import inf
 from typing import TYPE_CHECKING
 
 from ..errors import ConfigError
@@ -27,6 +28,8 @@ class CredentialReloader:
     Several reloaders can share an access list, and only one of them sees the outcome of a reload. The list
     therefore keeps its own error. The member transport reports certificate problems.
 
+    An application's own list may lack any attribute that the constructor of ``AccessList`` sets.
+
     Attributes:
         rights: The access list, if any.
     """
@@ -43,7 +46,7 @@ class CredentialReloader:
 
         self._runtime = runtime
         self.rights = rights
-        self._version = 0 if rights is None else rights.version
+        self._version = getattr(rights, "version", 0)
         self._on_change = on_change
         self._certificates = None if tls is None else Certificates(runtime, tls)
         self._context = None if tls is None else self._new_context(tls)
@@ -54,7 +57,7 @@ class CredentialReloader:
 
     def start(self, name: str, until: Callable[[], bool] = lambda: False) -> None:
         """Start the thread, unless there is no file to poll. It runs until ``stop``, or until ``until()`` is true."""
-        has_tokens = self.rights is not None and self.rights.file is not None
+        has_tokens = getattr(self.rights, "file", None) is not None and hasattr(self.rights, "renew")
         if has_tokens or (self._tls is not None and self._tls.files is not None):
             self._task = self._runtime.spawn(name, lambda: self._run(until))
 
@@ -66,12 +69,11 @@ class CredentialReloader:
 
     def mark(self) -> str:
         """Return the fingerprint of the access list, or an empty string if there is no list."""
-        return "" if self.rights is None else self.rights.mark
+        return getattr(self.rights, "mark", "")
 
     def problem(self) -> str | None:
         """Return the reason why the latest token file was not loaded, if any."""
-        rights = self.rights
-        return None if rights is None else rights._problem
+        return getattr(self.rights, "_problem", None)
 
     def reload_if_stopped(self) -> None:
         """Reload the tokens if the thread has exited, because a web server can outlive the member that it mounts."""
@@ -114,11 +116,11 @@ class CredentialReloader:
         if rights is None:
             return
         # If two reloaders polled in quick succession, a partially written file would appear to be stable.
-        if now - rights._polled_at >= _POLL_SECONDS / 2:
+        if now - getattr(rights, "_polled_at", -inf) >= _POLL_SECONDS / 2:
             rights._polled_at = now
             _renew(rights)
-        if self._version != rights.version:
-            self._version = rights.version
+        if self._version != (version := getattr(rights, "version", 0)):
+            self._version = version
             self._on_change(self._tls)
 
     def _reload_certificates(self, current: Tls) -> None:
@@ -142,6 +144,9 @@ def reloader_for(gateway: Gateway, rights: AccessList) -> CredentialReloader:
 def _renew(rights: AccessList) -> None:
     try:
         if rights.renew():
+            rights._problem = None
             _log.info("reloaded the token file file=%s", rights.file)
-    except ConfigError:  # Raised once per change of the file.
+    except ConfigError as error:  # Raised once per change of the file.
+        if not getattr(rights, "_problem", None):  # An override of ``renew`` does not record its error.
+            rights._problem = f"failed to reload the token file: {error}"
         _log.warning("%s", rights._problem)

@@ -63,7 +63,8 @@ class App:
 
     Without an ``Authorizer``, it checks neither the ``Host`` header nor tokens, so the application that
     mounts it is responsible for access control. If the access list of the ``Authorizer`` comes from
-    ``AccessList.load``, the application reloads the token file within seconds of a change.
+    ``AccessList.load``, the application reloads the token file within seconds of a change. **That does not hold
+    for a guard that wraps another ``Authorizer``**, so subclass ``Authorizer`` instead.
 
     The application replaces a handler that was set with ``Raft.answer_with``, and logs a warning if it does.
     """

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import logging
 import os
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
@@ -18,6 +19,8 @@ from typing import Any
 from ...errors import ConfigError
 from ...transport.tls import Stamp, as_utf8, file_stamp
 from .messages import ClientDisconnected, HttpError, Request, Send
+
+_log = logging.getLogger(__name__)
 
 READ, WRITE, ADMIN = LEVELS = ("read", "write", "admin")
 """The rights in ascending order. Each includes the previous ones."""
@@ -234,6 +237,7 @@ class AccessList:
         self._seen: Stamp = None
         self._problem: str | None = None  # Why the latest file was not loaded.
         self._polled_at = -inf
+        self._constructor = AccessList  # ``load`` replaces it with the class that took only the entries.
         self._tokens = [_parse_entry(f"client {number}", *entry) for number, entry in enumerate(tokens, 1)]
 
     @classmethod
@@ -241,7 +245,11 @@ class AccessList:
         """Load an access list from a token file.
 
         Each line has the form ``name rights sha256`` or ``name rights certificate``. ``#`` starts a comment.
-        A ``Server`` or ``App`` that uses the list reloads the file within seconds of a change.
+        A ``Server`` reloads its ``rights`` within seconds of a change, and so does an ``App`` whose guard has passed
+        the list to the constructor of ``Authorizer``.
+
+        **A list or an ``Authorizer`` that your own object wraps is not reloaded, so a revoked token keeps working.**
+        Subclass ``Authorizer`` instead, or call ``renew`` once per second.
 
         Raises:
             ConfigError: If the file cannot be read, has an invalid line, or has no entries.
@@ -250,8 +258,8 @@ class AccessList:
         stamp = file_stamp(file)  # Take the stamp first, so that a change during the read triggers a reload.
         rights = cls(cls._read(file))
         rights.file, rights._stamp, rights._seen = file, stamp, stamp
-        if not file.is_absolute():
-            rights._directory = Path.cwd()
+        rights._directory = Path() if file.is_absolute() else Path.cwd()
+        rights._problem, rights._constructor = None, cls
         return rights
 
     def renew(self) -> bool:
@@ -260,13 +268,17 @@ class AccessList:
         A changed file is read only after two consecutive calls have seen the same version of it, because it
         may still be partially written.
 
+        If ``load`` has created a subclass, the entries pass through its constructor again. If that raises, rights
+        are revoked but none are granted. A subclass must override this method if it needs other arguments to compute
+        its entries, or if it also keeps them in attributes of its own.
+
         Returns:
             True if the file was reloaded.
 
         Raises:
             ConfigError: As for ``load``, once per change of the file. The previous entries remain in effect.
         """
-        if self.file is None:
+        if not hasattr(self, "_stamp") or self.file is None:  # A subclass need not call __init__.
             return False
         file = self._directory / self.file
         seen, self._seen = self._seen, file_stamp(file)
@@ -275,20 +287,49 @@ class AccessList:
         if self._seen != seen or not (is_new or self._problem):
             return False
         self._stamp = self._seen
+        consequence = "the previous tokens remain in effect"
         try:
-            tokens = AccessList(self._read(file))._tokens
+            entries = self._read(file)
+            consequence = "it has granted no new rights"
+            self._replace_entries(entries)
         except ConfigError as error:
-            self._problem = (
-                f"failed to reload the token file, so the previous tokens remain in effect: {error}"
-            )
+            self._problem = f"failed to reload the token file, so {consequence}: {error}"
             if is_new:
                 raise
             return False
         self._problem = None
-        if tokens != self._tokens:
-            self._tokens = tokens
-            self.version += 1
         return True
+
+    def _replace_entries(self, entries: list[tuple[str, str, str]]) -> None:
+        plain, kind = AccessList(entries), type(self)
+        try:
+            fresh = getattr(self, "_constructor", AccessList)(entries)
+        except Exception as error:
+            # Using the file as it is could grant rights that the constructor would have lowered.
+            self._set_tokens(
+                [
+                    (name, min(level, new_level), credential)
+                    for name, level, credential in getattr(self, "_tokens", ())
+                    for new_name, new_level, new_credential in plain._tokens
+                    if credential == new_credential and (credential != CERTIFICATE or name == new_name)
+                ]
+            )
+            raise ConfigError(f"the constructor of {kind.__name__} raised {error!r}") from error
+        own = {name: value for name, value in vars(fresh).copy().items() if name not in vars(plain)}
+        if not hasattr(fresh, "_tokens"):  # Only its own attributes hold the entries.
+            vars(self).update(own)
+        elif kind.renew is AccessList.renew and (own or kind.__init__ is not type(fresh).__init__):
+            _log.warning(
+                "reloading the token file does not repeat all that the constructor of %s does. If that affects "
+                "the rights of clients, override renew()",
+                kind.__name__,
+            )
+        self._set_tokens(getattr(fresh, "_tokens", plain._tokens))
+
+    def _set_tokens(self, tokens: list[tuple[str, int, str]]) -> None:
+        if tokens != getattr(self, "_tokens", None):
+            self._tokens = tokens
+            self.version = getattr(self, "version", 0) + 1
 
     @staticmethod
     def _read(path: Path) -> list[tuple[str, str, str]]:

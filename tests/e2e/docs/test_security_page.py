@@ -14,7 +14,11 @@ import pytest
 from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import send_http
+from tests.support.markdown import blocks_of
+from tests.support.mounted_apps import running_apps
 from tests.support.ports import free_ports
+from tests.support.tokens import line, replace_text
 
 PAGE = (Path(__file__).parents[3] / "docs/operations/security.md").read_text(encoding="utf-8")
 CREATE, SERVE, CONNECT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
@@ -86,3 +90,18 @@ def test_cluster_serves_the_cli_and_a_strict_client(monkeypatch, capsys):
             assert secure.recv(12) == b"HTTP/1.1 200"
 
     assert "certificate" not in "".join(capsys.readouterr())
+
+
+def test_the_subclassed_guard_rejects_a_revoked_token(tmp_path, caplog):
+    def status():
+        return send_http(member, "GET", "/v1/status", authorization="Bearer ann").status
+
+    caplog.set_level("INFO")
+    (block,) = [block for block in blocks_of(PAGE, "security.md") if "class Audited" in block.code]
+    exec(block.code, names := {})
+    (tmp_path / "tokens").write_text(line("ann"))
+    with running_apps(tmp_path, 1, names["audited_app"]) as (member,):
+        assert status() == 200
+        assert "GET /v1/status" in caplog.messages
+        replace_text(tmp_path / "tokens", line("bob"))
+        eventually(lambda: status() == 401, "the token is revoked")
