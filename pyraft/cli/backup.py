@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,7 +17,15 @@ from ..snapshots.base import SnapshotMeta
 from .cluster import EXIT_CODES, ClusterClient, exit_code_for
 from .entries import format_members
 from .exit_codes import CORRUPT, NOT_APPLIED, SUCCESS, USAGE, ExitError
-from .output import ProgressLine, confirm, format_size, print_json, print_out, print_safely, printable
+from .output import (
+    ProgressLine,
+    confirm,
+    format_size,
+    print_json,
+    print_out,
+    print_server_warning,
+    printable,
+)
 
 _IDLE_TIMEOUT = 600.0
 """Seconds that a transfer may stall. A server may need minutes to write or load a state of many gigabytes."""
@@ -44,6 +51,7 @@ def backup(options: Namespace) -> int:
             raise ExitError(NOT_APPLIED, str(error)) from error
         except ConfigError as error:
             raise ExitError(USAGE, str(error)) from error
+    print_server_warning(response.headers)
     if options.json:
         print_json({"file": options.file, "index": meta.index, "term": meta.term, "bytes": meta.size})
     else:
@@ -104,8 +112,7 @@ def restore(options: Namespace) -> int:
         response = client.upload_to_leader(cluster, endpoint, target, open_backup, size, _IDLE_TIMEOUT)
     if response.status >= 300:
         raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
-    if warning := response.headers.get("pyraft-warning"):
-        print_safely(printable(f"pyraft: warning: {warning}"), sys.stderr)
+    print_server_warning(response.headers)
     if options.json:
         index, state_bytes = (0, size) if meta is None else (meta.index, meta.size)
         print_json({"file": options.file, "index": index, "bytes": state_bytes, "leader": leader_id})

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from textwrap import fill
 from types import TracebackType
@@ -284,3 +284,9 @@ def confirm(options: Namespace, description: str, question: str) -> None:
         )
     if answer.strip().lower() != "yes":
         raise ExitError(NEGATIVE, "nothing was changed")
+
+
+def print_server_warning(headers: Mapping[str, str]) -> None:
+    """Print the warning in a response's headers to standard error, if there is one."""
+    if warning := headers.get("pyraft-warning"):
+        print_safely(printable(f"pyraft: warning: {warning}"), sys.stderr)

@@ -360,5 +360,6 @@ def _clear_unfinished(target: Path) -> None:
         if not path.name.startswith(f"{target.name}."):
             continue
         with suppress(OSError), path.open("rb") as file:
-            if _lock(file.fileno()):
+            # An empty file may belong to a writer that has not locked it yet.
+            if file.read(1) and _lock(file.fileno()):
                 path.unlink()

@@ -26,7 +26,7 @@ from ...store.formats import session_snapshot, store_snapshot
 from ...store.formats.key_lines import encode_line
 from ..cluster import ClusterClient, RejectedError, checked_text
 from ..exit_codes import CORRUPT, NOT_APPLIED, SUCCESS, USAGE, ExitError
-from ..output import ProgressLine, print_safely, printable
+from ..output import ProgressLine, print_safely, print_server_warning, printable
 
 _IDLE_TIMEOUT = 60.0
 _RETRY_DELAY = 0.2
@@ -97,6 +97,7 @@ def _download(options: Namespace, spool: BinaryIO) -> int:
                         received += (lines := chunk.count(b"\n"))
                         progress.add(lines)
             if received == int(total):
+                print_server_warning(response.headers)
                 return int(index)
             raise ExitError(NOT_APPLIED, f"the export was cut off after {received} of {total} keys")
         except RejectedError as error:

@@ -43,6 +43,7 @@ from ...store.codec import pack, unpack
 from ..gateway.gateway import Gateway
 from ..gateway.proposals import OK, VERSION, ProposalOutcome, classify_error
 from .messages import HttpError, Request, Response, json_response
+from .reads import divergence_warning
 
 with suppress(ImportError):  # Raft.restore needs this module, and must not import it on a server thread.
     from ...store.sqlite import importing  # noqa: F401
@@ -101,6 +102,7 @@ class BackupStreams:
             "content-type": "application/octet-stream",
             "content-length": str(backup_bytes(meta)),
             "content-disposition": f'attachment; filename="{name}"',
+            **divergence_warning(gateway),
         }
         return Response(200, b"", headers, self._chunks(meta, state))
 

@@ -203,3 +203,15 @@ def test_saving_through_symlink_keeps_the_link(tmp_path):
 
     assert (tmp_path / "latest").is_symlink()
     assert check_backup(tmp_path / "monday") == META
+
+
+def test_a_concurrent_backup_does_not_remove_a_file_that_is_about_to_be_locked(tmp_path, monkeypatch):
+    def lock_after_another_backup(fd):
+        monkeypatch.undo()
+        save_backup(META, io.BytesIO(STATE), tmp_path / "backup")
+        return module._lock(fd)
+
+    monkeypatch.setattr(module, "_lock", lock_after_another_backup)
+    save_backup(META, io.BytesIO(STATE), tmp_path / "backup")
+
+    assert [file.read_bytes() for file in tmp_path.iterdir()] == [written()]

@@ -11,7 +11,7 @@ from ....store.internals import StoreInternals
 from ....store.table import Cells
 from ...gateway.gateway import Gateway
 from ..messages import HttpError, Request, Response
-from ..reads import read_store
+from ..reads import divergence_warning, read_store
 
 MAX_EXPORTS = 4
 """Each export keeps its keys and values in memory even if they are overwritten."""
@@ -34,6 +34,7 @@ async def export_keys(gateway: Gateway, request: Request, name: str) -> Response
         "content-type": "application/jsonl",
         "pyraft-index": str(index),
         "pyraft-keys": str(len(cells)),
+        **divergence_warning(gateway),
     }
     return Response(200, b"", headers, _chunks(gateway, cells, ttls))
 
