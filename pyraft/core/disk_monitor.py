@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
-from ..errors import CorruptStoreError, StorageError
+from ..errors import CorruptStoreError, NodeFailedError, StorageError
 from ..runtime.fs import is_io_error
 from ..runtime.overrides import find_override
 from ..runtime.threads import Inbox, Runtime
@@ -97,19 +98,30 @@ class DirectoryMonitor:
         """
         while not isinstance(self._inbox.take(self._runtime.now() + CHECK_INTERVAL), _Stop):
             for check in self._checks:
-                try:
-                    check()
-                except StorageError as error:
-                    if is_io_error(error):
-                        raise
-                    # A service manager must not restart the server on missing or outdated files.
-                    raise CorruptStoreError(str(error)) from error
+                check()
 
 
-def file_checks(*parts: object) -> list[Callable[[], None]]:
-    """Return the ``check_files`` method of each distinct object in ``parts`` that has one."""
-    methods = [find_override(part, "check_files") for part in {id(part): part for part in parts}.values()]
-    return [check for check in methods if callable(check)]
+def file_checks(*stores: object) -> list[Callable[[], None]]:
+    """Return a check for each distinct one of the log store and the stable store that has ``check_files``."""
+    checks: dict[int, Callable[[], None]] = {}
+    for name, store in zip(("log store", "stable store"), stores, strict=False):
+        if callable(check := find_override(store, "check_files")):
+            checks.setdefault(id(store), partial(_check_files, name, check))
+    return list(checks.values())
+
+
+def _check_files(name: str, check: Callable[[], None]) -> None:
+    try:
+        return check()
+    except NodeFailedError as error:
+        if is_io_error(error) or not isinstance(error, StorageError):
+            raise
+        # A service manager must not restart the server on missing or outdated files.
+        raise CorruptStoreError(str(error)) from error
+    except Exception as error:
+        raise StorageError(
+            f"the {name} failed to check its files: {error!r}. Restart the server once the store is available"
+        ) from error
 
 
 class SnapshotMonitor:
@@ -129,7 +141,11 @@ class SnapshotMonitor:
         first = entries.first_index
         needed = first - 1 if first else entries.snapshot.index
         now = self._node.runtime.now()
-        if not needed or self._still_reaches(needed):
+        # An error does not show that the snapshot is lost.
+        is_lost = needed and self._node.run_diagnostic(
+            "ask the snapshot store for its snapshot", lambda: not self._still_reaches(needed)
+        )
+        if not is_lost:
             self._retry_at = 0.0
         elif now >= self._retry_at:
             self._retry_at = now + _SNAPSHOT_RETRY_INTERVAL

@@ -121,6 +121,7 @@ def _store(
             _copy(source, sink)
             sink.lineage = request.lineage
             sink.close()
+            id = sink.id
         except BaseException:
             sink.cancel()
             raise
@@ -129,7 +130,7 @@ def _store(
     except Exception as error:
         raise StorageError(f"{node.id} failed to store the snapshot: {error!r}") from error
     return SnapshotMeta(
-        sink.id,
+        id,
         request.last_log_index,
         request.last_log_term,
         request.configuration,

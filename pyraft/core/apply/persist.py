@@ -71,6 +71,7 @@ def _write(
         size = persist(captured.state, sink, before_write, user_code)
         sink.lineage = lineage
         sink.close()
+        id = sink.id
     except BaseException as error:  # includes SystemExit: user code must not end this thread
         cancel(sink)
         if isinstance(error, RaftError | KeyboardInterrupt):
@@ -80,7 +81,7 @@ def _write(
             "but its log grows until a snapshot succeeds"
         ) from error
     return SnapshotMeta(
-        sink.id,
+        id,
         captured.index,
         captured.term,
         captured.configuration,

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import io
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import BinaryIO, Protocol
 
+from ...errors import StorageError
 from ...messages import InstallSnapshotRequest, InstallSnapshotResponse, RpcHeader
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta
@@ -56,6 +58,22 @@ class _ProgressReader(io.RawIOBase):
         return self._source.read(size)
 
 
+@contextmanager
+def _opened(source: BinaryIO) -> Iterator[None]:
+    """Enter and exit a store's stream. An error at the exit is only logged, because the transfer is over."""
+    try:
+        source.__enter__()
+    except Exception as error:
+        raise StorageError(f"the snapshot store failed to open a snapshot: {error!r}") from error
+    try:
+        yield
+    finally:
+        try:
+            source.__exit__(None, None, None)
+        except Exception as error:
+            _log.warning("the snapshot store failed to close a snapshot: %r", error)
+
+
 class PeerSnapshotSender:
     """The sender of snapshots to one peer. Replicator thread only."""
 
@@ -92,7 +110,7 @@ class PeerSnapshotSender:
             meta, source = self._snapshots.open_newest()
             lineage = meta.lineage or self._entries.checksum.encode_prefix(LogPosition(meta.term, meta.index))
             meta = replace(meta, lineage=lineage)  # snapshots written by older versions have no checksum
-            with source:
+            with _opened(source):
                 return meta, self._send(meta, source, reconnected_at)
         finally:
             self._replication.state = "probe"

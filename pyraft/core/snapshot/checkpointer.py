@@ -200,8 +200,10 @@ class Checkpointer(Snapshotter):
             at = self._position(0)
             meta = full.find(lambda meta: meta.index == at.index and full.is_readable(meta))
             meta = meta or self._write(self._capture(0))
+            self._report(None)
             self._checkpoint(meta, self._claim(meta))
         except RaftError as error:
+            self._report(error)
             for future in self._served:
                 self._node.notifier.fail_one(future, error)
         self._served = []
@@ -242,6 +244,7 @@ class Checkpointer(Snapshotter):
                     f"{type(self._store).__name__} did not keep it. An on-disk state machine needs a snapshot "
                     "store that keeps snapshots, because its log is compacted without one"
                 )
+            self._report(None)
         return PeerSnapshot(meta, partial(self._open_state, meta))
 
     def _write(

@@ -21,7 +21,6 @@ from ...errors import (
     NothingNewToSnapshotError,
     RaftError,
     RaftShutdownError,
-    SnapshotFailedError,
     StorageError,
 )
 from ...fsm import FSMSnapshot
@@ -38,7 +37,7 @@ from .pacing import Pacer
 from .received import ReceivedSnapshots
 from .retention import LogRetention
 from .schedule import SnapshotSchedule
-from .startup import OTHER_MEMBERS, snapshot_position
+from .startup import OTHER_MEMBERS, list_snapshots, snapshot_position
 from .user_restore import RESTORE_READER, UserRestoreRequest, UserRestoreWriter
 
 if TYPE_CHECKING:
@@ -386,8 +385,7 @@ class Snapshotter:
                 if self._served and not self._resolve_with_newest(newer_than):
                     self._take(0)
         except RaftError as error:
-            if isinstance(error, SnapshotFailedError):
-                self._node.problems.set_problem("snapshot", f"failed to take a snapshot: {error}")
+            self._report(error)
             served, self._served = self._served, []
             for future in served:
                 self._node.notifier.fail_one(future, error)
@@ -395,12 +393,19 @@ class Snapshotter:
                 self._node.log.error("failed to take a snapshot: %s", error)
         self._schedule.record_attempt(self._newest, self._newest > before, is_early)
 
+    def _report(self, error: RaftError | None) -> None:
+        """Show the error of a snapshot among the server's problems, or clear it after a success."""
+        if not isinstance(error, NothingNewToSnapshotError | RaftShutdownError):
+            text = None if error is None else f"failed to take a snapshot: {error}"
+            self._node.problems.set_problem("snapshot", text)
+
     def _resolve_with_newest(self, newest: int) -> bool:
         """Resolve the waiting futures with the snapshot at ``newest``, or return False if unreadable."""
-        for meta in self._store.list():
+        for meta in list_snapshots(self._store):
             if meta.index == newest:
-                with suppress(RaftError):
+                with suppress(Exception):  # a user-provided store may raise anything
                     self._store.open(meta.id)[1].close()
+                    self._report(None)
                     self._finisher(meta)()
                     return True
         return False
@@ -437,8 +442,8 @@ class Snapshotter:
                 self._before_write,
                 self._user_code,
             )
-        self._node.problems.set_problem("snapshot", None)
         if store is not self._store:
+            self._report(None)
             self._finisher(meta, lambda: store.open(meta.id)[1])()
             return
         elapsed = self._node.runtime.now() - started_at
@@ -448,6 +453,7 @@ class Snapshotter:
         )
         # Check this first: if it raises, the futures must still be in the list so that they are failed.
         is_kept = self._is_kept(meta)
+        self._report(None)
         finish = self._finisher(meta)
         if is_kept:
             self._taken = max(self._taken, meta.index)
@@ -508,12 +514,7 @@ class Snapshotter:
 
     def _is_kept(self, meta: SnapshotMeta) -> bool:
         """Return whether the store has retained the snapshot. The log may be compacted only if it has."""
-        try:
-            kept = self._store.list()
-        except RaftError:
-            raise
-        except Exception as error:
-            raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
+        kept = list_snapshots(self._store)
         # A newer snapshot from a leader may have displaced it, which does not mean that the store discards
         # snapshots.
         self._store_retains = any(other.index >= meta.index for other in kept)

@@ -176,6 +176,10 @@ CASES = [
 def test_procedure_completes_without_a_restart(procedure, fsm, id, step, has_effect, fail_once):
     with RecoveryScript(fsm) as cluster:
         cluster.until(procedure(cluster, lambda _: fail_once(cluster, cluster.servers[id], step, has_effect)))
+        if (
+            procedure is corrupt_snapshot and has_effect
+        ):  # The peer needed no second attempt to end the report.
+            cluster.n1.raft.snapshot().result(5)
 
         check_recovered(cluster)
 
