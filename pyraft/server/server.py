@@ -6,6 +6,7 @@ import errno
 import logging
 import os
 import socket
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -233,6 +234,7 @@ class Server:
 
         Outside an event loop, a server that must choose between ``bootstrap`` and ``join`` does so first.
         """
+        _warn_of_leaking_python()
         self._review_trust(self._tls)  # Before the member port accepts its first request.
         id, decide = self.raft.config.local_id, None
         if self._join:
@@ -546,6 +548,16 @@ def _http_server(app: App, tls_context: ssl.SSLContext | None) -> uvicorn.Server
     config.load()
     config.ssl = tls_context  # Older versions of uvicorn accept only file names in the constructor.
     return uvicorn.Server(config)
+
+
+def _warn_of_leaking_python() -> None:
+    # msgpack interns the keys of maps, and these versions never free an interned string.
+    if (3, 12, 0) <= sys.version_info[:3] < (3, 12, 7):
+        _log.warning(
+            "on Python 3.12.%d, a member never frees the name of a deleted key, so its memory grows until it "
+            "restarts. Use Python 3.12.7 or later; see docs/reference/limits.md#platforms",
+            sys.version_info[2],
+        )
 
 
 def _check_security_types(tls: object, rights: object, insecure: object) -> None:

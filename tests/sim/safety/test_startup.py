@@ -25,3 +25,20 @@ def test_complete_log_is_not_replayed_onto_a_half_restored_state(monkeypatch):
         script.write(n1, b"c")
 
         assert script.finish() == [b"a", b"b", b"c"]
+
+
+def test_a_wiped_member_without_a_leader_points_to_the_runbook():
+    with WriteScript(timeout=1.0) as (script, n1, n2, n3):
+        for server in n1, n2, n3:
+            script.crash(server)
+        script.wipe(n2)
+        script.wipe(n3)
+        for server in n1, n2, n3:
+            script.restart(server)
+        script.run(10)
+
+        for _ in range(2):
+            problems = " ".join(n2.raft.status().problems)
+            assert "recover-from-quorum-loss.md" in problems
+            assert "bootstrap" not in problems
+            script.restart(n2)

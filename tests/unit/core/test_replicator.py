@@ -2,13 +2,16 @@
 
 import io
 import threading
+from collections import deque
 from dataclasses import replace
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 
 from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
+from pyraft.core.replication.append_entries import ResponseHandler
 from pyraft.core.replication.progress import PeerProgress
 from pyraft.core.replication.replicator import Replicator
 from pyraft.core.rules.election import LogPosition
@@ -161,6 +164,21 @@ def test_response_from_wrong_server_is_treated_as_failure(start, caplog):
     assert "expected n2 at n2.test:1, but n3 responded" in caplog.text
     assert not facts
     assert "n2" in replicator._transport.forgotten, "a new connection may reach the right server"
+
+
+def test_no_later_response_from_the_wrong_server_counts_either():
+    runtime, facts, events = ThreadRuntime(), [], []
+    replication = PeerReplication(Server("n2", "n2.test:1"), Leadership(1, 0, Config(local_id="n1")), 0.0, 4)
+    handler = ResponseHandler(
+        runtime, replication, node_log("111"), facts.append, SimpleNamespace(put=events.append)
+    )
+    stream = SimpleNamespace(outstanding=deque(["first", "second"]))
+
+    for _ in range(2):
+        handler.on_response(stream, AppendEntriesResponse(WRONG_SERVER, 1, 3, True))
+
+    assert ["but n3 responded" in str(event.error) for event in events] == [True, True]
+    assert not facts
 
 
 def test_response_from_wrong_server_closes_pipeline(start):
