@@ -21,6 +21,9 @@ class Leadership:
     is canceled only once, and ``asyncio.wait_for`` or a task group can drop a cancellation that coincides with an
     error. Pause before a retry, because awaiting a call that has already failed does not yield to the event loop.
 
+    Run each term's work in a task of its own, and await that task in the block. Before Python 3.13, a task group that
+    has failed in the block's own task can make the loss look like an outside cancellation.
+
     A deposed leader learns of it late, so its work can overlap with its successor's. Make the work a command, or
     pass ``token`` to a resource that rejects a token below the highest one that it has seen.
     """

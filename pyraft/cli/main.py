@@ -55,6 +55,7 @@ _STATUS_COLUMNS = {
     "docs/operations/upgrade.md)",
     "PYTHON": "the member's version of Python",
     "SQLITE": "the member's version of SQLite",
+    "CODE": "the code_version of the member's VersionedFSM; shown only if a member has that base class",
     "PID": "the member's process ID",
     "VERSION": "the member's version of pyraft",
 }

@@ -112,6 +112,7 @@ def _strict_status(client: ClusterClient, cluster: dict[str, Any]) -> dict[str, 
 def _print_status(cluster: dict[str, Any]) -> None:
     last_index = max((member.get("last_index", 0) for member in cluster["members"]), default=0)
     tolerance = cluster.get("failure_tolerance")  # Older servers do not report it.
+    has_code = any("code_version" in member for member in cluster["members"])
     print_table(
         (
             "ID",
@@ -129,12 +130,13 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "CLUSTER",
             "PYTHON",
             "SQLITE",
+            *["CODE"] * has_code,
             # These two stay last, because scripts count from the end: other cells may contain spaces.
             "PID",
             "VERSION",
         ),
         [
-            _row(member, last_index, tolerance if member["id"] == cluster["leader"] else None)
+            _row(member, last_index, tolerance if member["id"] == cluster["leader"] else None, has_code)
             for member in cluster["members"]
         ],
         terminal_width(),
@@ -152,11 +154,11 @@ def _print_status(cluster: dict[str, Any]) -> None:
         )
 
 
-def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list[object]:
+def _row(member: dict[str, Any], last_index: int, tolerance: int | None, has_code: bool) -> list[object]:
     # The field "answers" is True if the member responded, False if it did not, and None if that is unknown.
     if not member["answers"]:
         role = "no answer" if member["answers"] is False else "unknown"
-        return [member["id"], role, *(None,) * 8, member["address"], tolerance, *(None,) * 5]
+        return [member["id"], role, *(None,) * 8, member["address"], tolerance, *(None,) * (5 + has_code)]
     role = member["role"] if member["suffrage"] == "voter" else f"{member['role']}, {member['suffrage']}"
     since_contact = member.get("heard")
     return [
@@ -177,6 +179,7 @@ def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list
         f"{member.get('cluster_version', 1)}/{member.get('max_cluster_version', 1)}",
         member.get("python_version"),
         member.get("sqlite_version"),
+        *[member.get("code_version", 1)] * has_code,
         member.get("pid"),
         member.get("version"),
     ]

@@ -26,7 +26,7 @@ from ..errors import (
     ReplicaDivergedError,
     StorageError,
 )
-from ..fsm import FSM
+from ..fsm import FSM, check_versioned
 from ..logstore._lmdb.directory import IDENTITY
 from ..runtime.durations import parse_seconds
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
@@ -244,6 +244,7 @@ def create_fsm(name: str, hint: str = "") -> FSM:
     sys.path.append(os.getcwd())
     try:
         fsm = getattr(import_module(module), attribute)()
+        check_versioned(fsm)
     except (Exception, SystemExit) as error:
         _log.debug("failed to create the state machine", exc_info=True)
         raise ExitError(

@@ -47,6 +47,7 @@ from .apply.fsm_runner import FsmRunner
 from .apply.replay import RecordFile
 from .cluster_filter import ClusterFilter
 from .context import NodeContext
+from .coordination.code_versions import CodeVersions
 from .coordination.coordinator import Coordinator
 from .coordination.session_support import SessionSupport
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
@@ -193,11 +194,13 @@ class Node:
         self.coordinator = Coordinator(self.context, self.verifier)
         self.forwarder = CommandForwarder(self.context)
         self.session_support = SessionSupport(self.context)
+        self.code_versions = CodeVersions(self.context)
         self._channels = (
             self.forwarder.channel,
             self.verifier.channel,
             self.coordinator.channel,
             self.session_support.channel,
+            self.code_versions.channel,
         )
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.reads.retry_with(self.reader.resubmit)

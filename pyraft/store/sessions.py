@@ -48,7 +48,14 @@ from .extensions import (
 )
 from .formats import side_store
 from .formats.digests import capture_both, capture_sessions
-from .formats.outcomes import CONTAINERS, Fallback, comparable_answer, comparable_answers, comparable_typed
+from .formats.outcomes import (
+    CONTAINERS,
+    Fallback,
+    answered_value,
+    comparable_answer,
+    comparable_answers,
+    comparable_typed,
+)
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
 from .formats.session_ttl import closed_ttl, is_closed
@@ -362,13 +369,14 @@ class Sessions(ConfigurationStore, BackupRewriter):
             digest_schema=lambda: inner.digest_schema() + (" (models)" if self._has_models() else ""),
             encode_result=partial(_comparable_result, outcomes),
             encode_batch=self._comparable_batch
-            if isinstance(self, _BatchingSessions) and not outcomes.schema
+            if isinstance(self, _BatchingSessions) and not outcomes.schema and not inner.code_version
             else None,
             schema=outcomes.schema,
             needs_commit_before=outcomes.needs_commit_before,
             problems=outcomes.problems,
             command_time=outcomes.command_time,
             has_stable_digest=inner.has_stable_digest,
+            code_version=inner.code_version,
         )
 
     def _outcome_capabilities(self) -> Capabilities:
@@ -702,6 +710,8 @@ def _comparable_result(inner: Capabilities, log: Log, result: Any) -> bytes:
     """Return the form of a command's result that members compare. The FSM thread calls this."""
     if log.extensions.startswith(MARK):
         try:
+            if inner.code_version and inner.encode_result and not result[1]:
+                return inner.encode_result(log, answered_value(result))
             if not result[1] and result[2] not in CONTAINERS:
                 return result  # type: ignore[no-any-return]
             if inner.schema is not None and is_typed(log.data):

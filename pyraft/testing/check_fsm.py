@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import Any, BinaryIO, cast
 
 from ..errors import ConfigError
-from ..fsm import FSM, FSMSnapshot, capabilities_of, capture_digest, disk_state, has_digest
+from ..fsm import FSM, FSMSnapshot, capabilities_of, capture_digest, check_versioned, disk_state, has_digest
 from ..log import Log
 from .conformance.common import NotImportableError, _ContractViolation, short
 from .conformance.fsm import (
@@ -133,6 +133,7 @@ def _check_factory(factory: Any) -> None:
             raise ConfigError(
                 f"factory={factory!r} returned {instance!r}, which is not an instance of pyraft.FSM"
             )
+    check_versioned(first)
     if first is second:
         raise ConfigError(
             f"factory={factory!r} returned the same object twice; it must create a new one on each call"

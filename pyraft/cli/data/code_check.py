@@ -19,7 +19,7 @@ from ...core.snapshot.disk_startup import check_not_on_disk, open_disk_state
 from ...core.snapshot.startup import _restore, restore_newest, snapshot_position
 from ...core.state.node_log import NodeLog
 from ...errors import ConfigError, FSMFailedError, RaftError
-from ...fsm import FSM, UpdateNeededError, capabilities_of, disk_state
+from ...fsm import FSM, UpdateNeededError, VersionedFSM, capabilities_of, disk_state
 from ...log import Log, LogType
 from ...recovery import STATE_FOLDER, open_log
 from ...runtime import ThreadRuntime
@@ -175,6 +175,13 @@ def _not_loaded(fsm: FSM, action: str, error: Exception) -> CodeReport:
 def _report_coverage(fsm: FSM, report: CodeReport) -> None:
     """Say what the comparison with the manifest has covered, and warn of the rest."""
     owner = dispatch._unwrap(fsm)
+    if isinstance(owner, VersionedFSM):
+        if not report.replayed_commands:
+            report.checked.append(
+                "replaying no command proves nothing about the results. Check a directory that has commands after "
+                "its last snapshot; a backup, a state on disk and a cleanly stopped Server normally have none"
+            )
+        return
     if not is_machine(owner):
         report.checked.append("did not compare the source, which needs a Replicated or SqliteFSM class")
         return

@@ -14,6 +14,7 @@ from itertools import accumulate
 from typing import NamedTuple
 from zlib import crc32
 
+from ...fsm import Capabilities, is_sessions
 from ..rules.log_checksum import MAX_CRC_BYTES, crc32_holding_gil
 
 BLOCK = 1024
@@ -25,13 +26,21 @@ At least twice as many are kept, so that they remain available until all members
 """
 MAX_BLOCKS = 1 << 16
 
-EXCEPTIONS, RESULTS, TYPED_RESULTS = 1, 2, 3
+EXCEPTIONS, RESULTS, TYPED_RESULTS, VALUES, SESSION_VALUES = 1, 2, 3, 4, 5
 """The schemes, which say what the sums cover. Only servers with the same scheme are compared.
 
-A release that changes how any outcome is encoded must use new numbers.
+The last two are those of a ``VersionedFSM``, without and with ``Sessions``. A release that changes how any outcome
+is encoded must use new numbers.
 """
 
 _MASK = 0xFFFF_FFFF
+
+
+def scheme_of(capabilities: Capabilities) -> int:
+    """Return the scheme of a state machine's outcomes."""
+    if capabilities.code_version is not None:
+        return SESSION_VALUES if is_sessions(capabilities.fsm) else VALUES
+    return TYPED_RESULTS if capabilities.schema else RESULTS if capabilities.encode_result else EXCEPTIONS
 
 
 class Extent(NamedTuple):

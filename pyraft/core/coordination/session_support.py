@@ -7,7 +7,7 @@ from ...errors import UnsupportedProtocolError
 from ...fsm import contains_sessions
 from ...futures import RaftFuture
 from ..app_rpc import OlderMemberError
-from ..apply.outcomes import EXCEPTIONS
+from ..apply.outcomes import EXCEPTIONS, VALUES
 from ..channel import Channel
 from ..context import NodeContext
 from ..state.leadership import PeerReplication
@@ -88,7 +88,7 @@ class SessionSupport:
 
     def _has_plain_scheme(self, member: Server) -> bool:
         peer = self._peer(member)
-        return peer is not None and peer.scheme == EXCEPTIONS
+        return peer is not None and peer.scheme in (EXCEPTIONS, VALUES)
 
     def _peer(self, member: Server) -> PeerReplication | None:
         leadership = self._node.leadership

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from ...configuration import Configuration
 from ...errors import ConfigError, RaftError, UnsupportedProtocolError
-from ...fsm import FSM
+from ...fsm import FSM, VersionedFSM
 from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
@@ -86,6 +86,7 @@ def find_lacking(
 def describe_features(fsm: FSM) -> dict[str, Any]:
     """Return the fields of this member's description that tell what it supports and has enabled."""
     class_version, max_class_version = class_versions(fsm)
+    inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
     return {
         "cluster_version": fsm.cluster_version if isinstance(fsm, Sessions) else INITIAL_VERSION,
         "max_cluster_version": MAX_VERSION if isinstance(fsm, Sessions) else INITIAL_VERSION,
@@ -94,6 +95,7 @@ def describe_features(fsm: FSM) -> dict[str, Any]:
         "max_class_version": max_class_version,
         "has_store": store_of(fsm) is not None,
         "is_store": is_store(fsm),
+        **({"code_version": int(inner.code_version)} if isinstance(inner, VersionedFSM) else {}),
     }
 
 

@@ -90,6 +90,14 @@ def comparable_answer(answer: bytes) -> bytes:
         return b""
 
 
+def answered_value(answer: bytes) -> Any:
+    """Return the value that ``pack_answer`` has encoded, or None if no client could decode it either."""
+    try:
+        return msgpack.unpackb(answer[2:], strict_map_key=False, use_list=False)
+    except (ValueError, TypeError, RecursionError):
+        return None
+
+
 def comparable_call(schema: Callable[[], Schema], log: Log, result: Any) -> bytes:
     """Return the bytes to compare for a ``@command`` that returned ``result`` to a local caller."""
     if is_typed(log.data):

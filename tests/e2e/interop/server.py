@@ -136,6 +136,9 @@ class Operations:
     def verify(self) -> None:
         self._raft.verify_leader().result()
 
+    def common_version(self) -> int:
+        return self._raft.common_version().result()
+
     def verify_state(self) -> dict[str, Any]:
         result = self._raft.verify_state().result()
         return {"outcome": result.outcome, "unchecked": result.unchecked}

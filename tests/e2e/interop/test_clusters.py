@@ -68,6 +68,15 @@ def test_a_go_server_skips_the_marker_of_a_state_verification(go_server, tmp_pat
         cluster.converge()
 
 
+@pytest.mark.parametrize("transport", ["tcp", "grpc"])
+def test_a_go_server_counts_as_code_version_1_even_if_it_leads(go_server, tmp_path, transport):
+    with Cluster(tmp_path, ("py", "go"), transport, go_server) as cluster:
+        cluster.settle()
+        for leader in cluster.members.values():
+            cluster.lead(leader)
+            assert cluster.of("py").request("common_version") == 1
+
+
 @TRANSPORTS
 def test_reads_and_forwarding_need_a_python_leader(go_server, tmp_path, transport):
     with Cluster(tmp_path, ("py", "go", "go"), transport, go_server) as cluster:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from pyraft import Divergence, __version__
+from pyraft import Divergence, VersionedFSM, __version__
 from pyraft.cli import main
 from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
@@ -368,6 +368,13 @@ def test_plain_state_machine_has_no_class_version_and_keys_only_with_a_store(tmp
         browser.wait_for("n1 is the leader")
         assert browser.texts("nav a") == tabs
         assert "Class version" not in browser.texts("#figures dt")
+
+
+def test_each_member_shows_its_code_version(tmp_path, browser):
+    states = {"n1": type("Second", (Recorder, VersionedFSM), {"code_version": 2})(), "n2": Recorder()}
+    with running(tmp_path, 2, each=lambda id: {"fsm": states[id]}) as servers:
+        browser.open(f"http://{servers[1].clients}/")
+        eventually(lambda: re.findall(r"code\s(\d)", browser.text()) == ["2", "1"])
 
 
 def test_queue_table_does_not_count_delayed_items_as_ready(tmp_path, browser):
