@@ -1,9 +1,8 @@
 """The state machine of the service in docs/tutorial/build-a-service.md."""
 
 import json
-from hashlib import sha256
 
-from pyraft import FSM, KeyReusedError, RetryCache
+from pyraft import FSMSnapshot, KeyReusedError, RetryCache, VersionedFSM
 
 COMMANDS = ["hold", "buy", "expire"]
 HEADER = b"seats 2\n"
@@ -15,7 +14,22 @@ def encode(key, now, name, *arguments):
     return json.dumps([key, now, f"v2/{name}", arguments], allow_nan=False).encode()
 
 
-class Seats(FSM):
+class SeatsSnapshot(FSMSnapshot):
+    def __init__(self, start, seats):
+        self.start, self.seats = start, seats
+
+    def persist(self, sink):
+        sink.write(self.start)
+        sink.write(b"[")
+        for number, pair in enumerate(self.seats.items()):  # Pairs keep integer keys.
+            text = json.dumps(pair)
+            if json.loads(text) != list(pair):
+                raise TypeError("JSON would change a record; avoid tuples, NaN and nested integer keys")
+            sink.write((b", " if number else b"") + text.encode())
+        sink.write(b"]")
+
+
+class Seats(VersionedFSM):
     def __init__(self):
         self.seats = {}
         self.retries = RetryCache()
@@ -45,10 +59,7 @@ class Seats(FSM):
         return [seat for seat, each in self.seats.items() if each["state"] == "held" and each["until"] <= now]
 
     def snapshot(self):
-        seats = json.dumps(list(self.seats.items()))  # Pairs keep integer keys.
-        if dict(json.loads(seats)) != self.seats:
-            raise TypeError("JSON would change a record; avoid tuples, NaN and nested integer keys")
-        return HEADER + self.retries.snapshot() + seats.encode()
+        return SeatsSnapshot(HEADER + self.retries.snapshot(), self.seats.copy())
 
     def restore(self, source):
         if (header := source.read(len(HEADER))) != HEADER:
@@ -57,7 +68,7 @@ class Seats(FSM):
         self.seats = dict(json.load(source))
 
     def digest(self):  # `pyraft verify` compares this between members.
-        return sha256(self.snapshot()).digest()
+        return self.snapshot()
 
     def apply(self, log):
         key, now, command, arguments = json.loads(log.data)

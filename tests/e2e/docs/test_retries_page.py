@@ -15,7 +15,8 @@ from tests.support.simulated import check_outcome
 
 SMALL_LOGS = Config(snapshot_threshold=10, snapshot_interval=0.5, trailing_logs=2)
 REUSED, REFUSED = {"error": "another request used this key"}, {"error": "not enough credit"}
-CACHE, STREAMED, TABLE, ADOPTION = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
+CACHE, STREAMED, TABLE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
+(ADOPTION,) = (block.code for block in BLOCKS if "class CachedSeats" in block.code)
 
 
 def define(*sources):
@@ -63,6 +64,13 @@ def test_retried_requests_take_effect_once_across_crashes(name, seed):
         assert cluster.apply(encode("bob", "0", 2)) == {"balance": 2}
         assert cluster.apply(encode("ann", "last", 0)) == {"balance": 60}
         check_outcome(cluster)
+
+
+@pytest.mark.parametrize(("name", "key"), [("Ledger", None), ("Ledger", ""), ("SqlLedger", "")])
+def test_request_without_a_key_is_refused(name, key):
+    kind, encode = ledger(name)
+    with SimCluster(servers=1, seed=1, fsm=kind) as cluster:
+        assert cluster.apply(encode("ann", key, 5)) == {"error": "the request needs a key"}
 
 
 def test_table_forgets_its_oldest_keys():

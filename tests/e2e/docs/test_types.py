@@ -46,8 +46,9 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         files.append(tmp_path / f"{module_name(block.place)}.py")
         files[-1].write_text(PARTIAL + block.code)
 
-    output = check(*files, *EXAMPLES)
-    assert output.startswith("Success: "), output
+    second = [path for path in EXAMPLES if path.parent.name == "release2"]  # It reuses the names of modules.
+    for output in check(*files, *(path for path in EXAMPLES if path not in second)), check(*second):
+        assert output.startswith("Success: "), output
 
 
 def module_name(place):

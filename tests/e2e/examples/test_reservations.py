@@ -1,4 +1,4 @@
-"""Run examples/reservations, and operate it as docs/tutorial/build-a-service.md does."""
+"""Run examples/reservations, and operate it as the first two pages of its tutorial do."""
 
 from __future__ import annotations
 
@@ -11,27 +11,23 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import closing, suppress
-from http.client import HTTPConnection
-from textwrap import indent
+from contextlib import closing
+from hashlib import sha256
 
 import pytest
 
 from pyraft import Log
+from pyraft.fsm import capture_digest
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.markdown import blocks_of
-from tests.support.ports import free_ports
 from tests.support.project import PROJECT
 from tests.support.releases import code_of
+from tests.support.reservations import EXAMPLE, NAMES, Service, blocks, definitions, snapshot_of
 
-EXAMPLE = PROJECT / "examples" / "reservations"
 SEATS, SERVICE = ((EXAMPLE / name).read_text() for name in ("seats.py", "service.py"))
-BLOCKS = blocks_of((PROJECT / "docs" / "tutorial" / "build-a-service.md").read_text(), "build-a-service.md")
-*SHOWN, NEW_COMMAND, NEW_ROUTE = (block.code for block in BLOCKS if block.language == "python")
-CHECK = SHOWN.pop(1)
-START, INSPECT, GROW, BACK_UP = (block.code.splitlines() for block in BLOCKS if block.language == "sh")
+FIRST_SEATS, CHECK, *FIRST_SERVICE = blocks("build-a-service", "python")
+STREAMING, *ADDITIONS = blocks("run-it-in-production", "python")
+*_, BACK_UP, RESTORE, CHANGE = blocks("run-it-in-production", "sh")
 STATE = runpy.run_path(str(EXAMPLE / "seats.py"))
-NAMES = ("n1", "n2", "n3")
 
 
 def apply(fsm, key, now, name, *arguments):
@@ -43,8 +39,26 @@ def earlier_example():
     return code_of("4ede6e94", "examples/reservations") / "examples" / "reservations"
 
 
-def test_page_shows_the_whole_example():
-    assert "".join(SHOWN).split() == "".join(code.partition("\n")[2] for code in (SEATS, SERVICE)).split()
+def test_pages_show_the_whole_example():
+    assert definitions(FIRST_SEATS, STREAMING) == definitions(SEATS, "from hashlib import sha256")
+    assert definitions(*FIRST_SERVICE, *ADDITIONS) == definitions(SERVICE)
+    assert (EXAMPLE / "back-up").read_text() == BACK_UP
+
+
+def test_the_path_to_production_stays_short():
+    pages = "README.md", "docs/tutorial/build-a-service.md", "docs/tutorial/run-it-in-production.md"
+    assert sum(len((PROJECT / page).read_text().split()) for page in pages) <= 5500
+
+
+def test_streaming_keeps_the_bytes_and_the_digest_of_the_released_example():
+    released = code_of("31adf864", "examples/reservations") / "examples/reservations/seats.py"
+    old, new = runpy.run_path(str(released))["Seats"](), STATE["Seats"]()
+    for seat in "a1", 12, 'é"\ud800', "last":
+        assert snapshot_of(new) == old.snapshot()
+        assert capture_digest(new)() == old.digest()
+        assert apply(new, str(seat), 0.1, "hold", seat, "ann", 5) == apply(
+            old, str(seat), 0.1, "hold", seat, "ann", 5
+        )
 
 
 def test_retry_gets_the_first_response_even_if_it_was_a_refusal():
@@ -65,12 +79,12 @@ def test_restored_member_keeps_seats_and_responses(seat):
     original, restored = STATE["Seats"](), STATE["Seats"]()
     held = apply(original, "k1", 0, "hold", seat, "ann", 5)
     apply(restored, "k2", 0, "hold", "other", "cy", 5)
-    restored.restore(io.BytesIO(original.snapshot()))
+    restored.restore(io.BytesIO(snapshot_of(original)))
 
-    assert restored.digest() == original.digest()
+    assert capture_digest(restored)() == capture_digest(original)()
     assert apply(restored, "k1", 1, "hold", seat, "ann", 5) == held
     assert apply(restored, "k2", 1, "hold", seat, "bob", 5)[0] == 409
-    assert restored.digest() != original.digest()
+    assert capture_digest(restored)() != capture_digest(original)()
 
 
 @pytest.mark.parametrize("seats", [{"a1": {12: "ann"}}, {"a1": {"at": (1, 2)}}, {(1, 2): {}}])
@@ -78,7 +92,7 @@ def test_snapshot_rejects_a_state_that_json_would_change(seats):
     fsm = STATE["Seats"]()
     fsm.seats = seats
     with pytest.raises(TypeError):
-        fsm.snapshot()
+        snapshot_of(fsm)
 
 
 def test_key_value_example_rejects_a_key_that_json_would_change():
@@ -115,76 +129,12 @@ def test_state_machine_passes_the_pages_check():
     subprocess.run([sys.executable, "-c", CHECK], cwd=EXAMPLE, env=env, check=True, timeout=WAIT_TIMEOUT)
 
 
-class Service:
-    """Processes that run a copy of the example."""
-
-    def __init__(self, home, names=NAMES):
-        base = free_ports(15)[0]
-        self.home, self.processes = shutil.copytree(EXAMPLE, home), {}
-        self.ports = {name: base + number for number, name in enumerate(names)}
-        script = "\n".join([*START[:2], 'printf %s "$PYRAFT_TOKEN"'])
-        self.token = subprocess.check_output(["sh", "-ec", script], cwd=home, text=True)
-        self.env = os.environ | {
-            "PYTHONPATH": str(PROJECT),
-            "PYRAFT_TOKEN": self.token,
-            "PYRAFT_SERVERS": ",".join(f"http://127.0.0.1:{port}/raft" for port in self.ports.values()),
-            "MEMBERS": json.dumps({name: f"127.0.0.1:{port + 10}" for name, port in self.ports.items()}),
-        }
-
-    def launch(self, name):
-        command = [sys.executable, "-m", "service", name, str(self.ports[name])]
-        self.processes[name] = subprocess.Popen(command, cwd=self.home, env=self.env)
-
-    def start(self, *names):
-        for name in names:
-            self.launch(name)
-        for name in names:
-            assert self.send(name, "/raft/v1/ready")[0] == 200
-
-    def stop(self, name, number=signal.SIGTERM):
-        self.processes[name].send_signal(number)
-        return self.processes[name].wait(WAIT_TIMEOUT)
-
-    def connect(self, name):
-        return closing(HTTPConnection("127.0.0.1", self.ports[name], timeout=WAIT_TIMEOUT))
-
-    def send(self, name, path, key=None, body=None, **headers):
-        """Repeat a request while its outcome is unknown. A request with a key or a body is a POST."""
-        if key:
-            headers["Idempotency-Key"] = key
-
-        def attempt():
-            with suppress(ConnectionError), self.connect(name) as connection:
-                connection.request("POST" if key or body is not None else "GET", path, body, headers)
-                response = connection.getresponse()
-                return response.status != 503 and (response.status, json.load(response))
-
-        return eventually(attempt, f"{name} answers {path}", pause=0.05)
-
-    def leader(self):
-        return self.send("n1", "/raft/v1/status", Authorization=f"Bearer {self.token}")[1]["leader"]
-
-    def snapshot(self, name):
-        assert self.send(name, "/raft/v1/snapshot", body="", Authorization=f"Bearer {self.token}")[0] == 200
-
-    def run(self, command):
-        subprocess.run(
-            [sys.executable, "-m", *command.split()],
-            cwd=self.home,
-            env=self.env,
-            check=True,
-            timeout=WAIT_TIMEOUT,
-        )
-
-    def close(self):
-        for name in self.processes:
-            self.stop(name, signal.SIGKILL)
-
-
 @pytest.mark.slow
-def test_service_survives_a_leader_kill_and_the_operators_steps(tmp_path, capfd):
+def test_first_page_survives_a_leader_kill_and_becomes_the_example(tmp_path, capfd):
     with closing(Service(tmp_path / "service")) as service:
         send, home = service.send, service.home
+        (home / "seats.py").write_text(FIRST_SEATS)
+        (home / "service.py").write_text("\n".join(FIRST_SERVICE))
         service.start(*NAMES)
         assert send("n1", "/raft/v1/status")[0] == 401
         leader = eventually(service.leader)
@@ -206,44 +156,15 @@ def test_service_survives_a_leader_kill_and_the_operators_steps(tmp_path, capfd)
         service.start(leader)
         assert send(leader, "/seats/a1") == sold
 
-        service.run(BACK_UP[0])
-        assert send(first, "/seats/a2/hold?owner=cy", "k4")[0] == 200
-        service.run(BACK_UP[1])
-        for name in NAMES:
-            assert send(name, "/seats/a2") == (200, {"state": "free"})
-
         with service.connect("n1") as poll:
             poll.request("GET", "/seats/a1?seen=sold")
             assert send("n1", "/seats/a1") == sold  # The earlier request has now arrived too.
             assert service.stop("n1") == 0
             assert poll.getresponse().status == 503
 
-        # The deployment misses n3, which must stop instead of diverging.
-        listed = SEATS.replace("COMMANDS = [", 'COMMANDS = ["refund", ')
-        (home / "seats.py").write_text(listed + indent(NEW_COMMAND, "    "))
-        service.start("n1")
-        (home / "service.py").write_text(SERVICE.replace("async def main", NEW_ROUTE + "async def main"))
-        assert service.stop("n2", signal.SIGINT) == 0
-        service.start("n2")
-        assert send("n2", "/seats/a1/refund?owner=bob", "k5") == (200, {"state": "free"})
-        assert service.processes["n3"].wait(WAIT_TIMEOUT) == 1
-        service.start("n3")
-        assert send("n3", "/seats/a1") == (200, {"state": "free"})
-        for command in INSPECT:
-            service.run(command)
-
-        # The cluster grows with the page's commands, on this test's ports.
-        base = service.ports["n1"]
-        export, *_, change = (
-            re.sub(r":700(\d)", lambda n: f":{base + 9 + int(n[1])}", line) for line in GROW
-        )
-        service.env["MEMBERS"] = export.split("'")[1]
-        service.ports |= {"n4": base + 3, "n5": base + 4}
-        service.launch("n4")
-        service.launch("n5")
-        service.run(change)
-        assert service.stop("n1") == service.stop("n2") == 0  # The quorum now needs both new members.
-        assert send("n5", "/seats/a1/buy?owner=bob", "k3") == sold
+        service.deploy(EXAMPLE, "n1")
+        assert send("n1", "/seats/a1/buy?owner=bob", "k3") == sold
+        service.check_healthy()
 
         # A bug in the leader's task ends the process. A cluster of one makes that process the leader.
         service.close()
@@ -252,8 +173,57 @@ def test_service_survives_a_leader_kill_and_the_operators_steps(tmp_path, capfd)
         (home / "service.py").write_text(SERVICE.replace("fsm.overdue(time.time())", "1 / 0"))
         service.launch("n1")
         assert service.processes["n1"].wait(WAIT_TIMEOUT) == 1
-        errors = capfd.readouterr().err
-        assert "ZeroDivisionError" in errors and "unknown command 'v2/refund'" in errors
+        assert "ZeroDivisionError" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_production_page_from_certificates_to_a_replaced_member(tmp_path, capfd):
+    with closing(Service(tmp_path / "service")) as service:
+        send, home, hold = service.send, service.home, "/seats/a1/hold?owner=ann&seconds=3600"
+        watch = service.secure()
+        with (home / "callers").open("a") as callers:
+            callers.write(f"\nother {sha256(b'other').hexdigest()}\nunset {sha256(b'').hexdigest()}\n")
+        service.start(*NAMES)
+        service.check_healthy()
+        assert service.run(watch).endswith('{"state":"free"}')
+        assert "INFO pyraft: became leader" in capfd.readouterr().err
+        for token in "", "Bearer wrong", f"Bearer {service.token}":
+            assert send("n1", "/seats/a1", Authorization=token)[0] == 401
+        assert send("n1", "/raft/metrics")[0] == 401
+        assert send("n1", hold, body="")[0] == 422
+        held = send("n1", hold, "k1")
+        assert (held[0], send("n2", hold, "k1")) == (200, held)
+        assert send("n2", hold, "k1", Authorization="Bearer other")[0] == 409
+
+        (backups := home / "backups").mkdir()
+        old = [f"seats-200001{day:02}T000000Z.backup" for day in range(1, 31)]
+        for name in old:
+            (backups / name).touch()
+        with pytest.raises(subprocess.CalledProcessError):
+            service.run("PYRAFT_TOKEN=wrong ./back-up")
+        assert sorted(os.listdir(backups)) == old
+        assert "3 of 3 members have equal states" in service.run("./back-up")
+        assert sorted(os.listdir(backups))[:-1] == old[-23:]
+        assert send("n3", "/seats/a2/hold?owner=cy", "k2")[0] == 200
+        service.run(RESTORE)
+        assert send("n3", "/seats/a2") == (200, {"state": "free"})
+
+        leader = eventually(service.leader)
+        assert service.stop(leader) == 0
+        assert "transferring leadership" in capfd.readouterr().err
+        shutil.rmtree(home / "data" / leader)
+        service.start(leader)
+        service.check_healthy()
+
+        # An orchestrator restarts the departing member with the new list.
+        service.add("n4")
+        service.deploy(EXAMPLE, "n3")
+        service.launch("n4")
+        send("n4", "/openapi.json")
+        service.run(CHANGE)
+        assert service.stop("n1", signal.SIGINT) == 0
+        service.stop("n3")  # The quorum now needs the new member.
+        assert send("n4", hold, "k1") == held
 
 
 @pytest.mark.slow
@@ -278,13 +248,13 @@ def test_service_stops_on_the_earlier_examples_data_and_leaves_it_intact(tmp_pat
             assert service.send(*request) == held
 
         # A backup of that data is refused, and the member continues.
-        service.run(BACK_UP[0])
+        service.run("pyraft backup seats.backup")
         service.close()
         shutil.rmtree(service.home / "data")
         deploy(EXAMPLE)
         held = service.send(*request)
         with pytest.raises(subprocess.CalledProcessError):
-            service.run(BACK_UP[1])
+            service.run("pyraft restore seats.backup --yes")
         assert "unknown snapshot format" in capfd.readouterr().err
         assert service.send(*request) == held
 
@@ -300,7 +270,9 @@ def test_member_keeps_serving_after_bad_requests(tmp_path):
             assert service.send("n1", f"/seats/a1/hold?owner=ann&seconds={seconds}", "k1")[0] == 422
         for key in (" ", "k" * 65):
             assert service.send("n1", "/seats/a1/hold?owner=ann", key)[0] == 422
-        for number, text in enumerate(["%00", "%ff", "%ed%a0%80", "%22%5c", "x" * 5000]):
+        for path in f"{'x' * 101}/hold?owner=ann", f"a1/buy?owner={'x' * 101}":
+            assert service.send("n1", f"/seats/{path}", "k1")[0] == 422
+        for number, text in enumerate(["%00", "%ff", "%ed%a0%80", "%22%5c", "x" * 100]):
             assert service.send("n1", f"/seats/{text}/hold?owner={text}", f"\xff{number}")[0] == 200
 
         service.snapshot("n1")
@@ -309,3 +281,7 @@ def test_member_keeps_serving_after_bad_requests(tmp_path):
                 connection.request("GET", path, None, token)
                 assert connection.getresponse().status == 200
         assert service.stop("n1") == 0
+
+        (service.home / "service.py").write_text(SERVICE.replace("buy, seat,", "buy, seat * 2**21,"))
+        service.start("n1")
+        assert service.send("n1", "/seats/a1/buy?owner=ann", "large")[0] == 413

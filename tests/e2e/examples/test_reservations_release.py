@@ -1,0 +1,241 @@
+"""Take examples/reservations to its second release, carefully and carelessly, with retrying clients."""
+
+import io
+import json
+import runpy
+import shutil
+import signal
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from itertools import count, cycle
+
+import pytest
+
+from pyraft import Log
+from pyraft.logstore import LMDBStore
+from pyraft.testing import check_fsm
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.project import PROJECT
+from tests.support.releases import code_of
+from tests.support.reservations import EXAMPLE, NAMES, Service, blocks, definitions, snapshot_of
+
+SECOND = EXAMPLE / "release2"
+OLD, NEW = (runpy.run_path(str(folder / "seats.py")) for folder in (EXAMPLE, SECOND))
+CHECK, SWITCH = blocks("release-a-change", "sh")
+HOLD = "/seats/a1/hold?owner=ann&seconds=3600"
+
+
+def apply(fsm, key, *command):
+    return list(fsm.apply(Log(data=NEW["encode"](key, 0, *command))))
+
+
+def test_page_shows_every_change():
+    state, guard, routes = blocks("release-a-change", "python")
+    for name, shown, function in (
+        ("seats.py", [state, guard], "Seats.apply"),
+        ("service.py", [routes], "submit"),
+    ):
+        first, second = (definitions((folder / name).read_text()) for folder in (EXAMPLE, SECOND))
+        changes = definitions(*shown)
+        insertion = (
+            changes.pop(function.removeprefix("Seats.")).partition("\n")[2].replace("    ...", "").strip("\n")
+        )
+        second[function] = second[function].replace(f"{insertion}\n", "")
+        assert first | changes == second
+    assert len((PROJECT / "docs/tutorial/release-a-change.md").read_text().split()) <= 1200
+
+
+def test_behavior_and_bytes_change_only_at_the_switch():
+    old, new = OLD["Seats"](), NEW["Seats"]()
+    requests = ("k1", "hold", "a1", "ann", 3600), ("k2", "hold", "a1", "bob", 60), ("k3", "buy", "a1", "ann")
+    early = ("k4", "refund", "a1", "ann"), ("k5", "hold", "a2", "cy", 3600, "aisle")
+    responses = [apply(old, *request) for request in requests]
+    assert [apply(new, *request) for request in requests] == responses
+    assert [apply(new, *request)[0] for request in early] == [503, 503]
+    assert snapshot_of(new) == snapshot_of(old)
+
+    apply(new, None, "enable", 2)
+    assert [apply(new, *request) for request in requests] == responses
+    assert [apply(new, *request)[1] for request in early] == [
+        {"refund": 1},
+        {"state": "held", "owner": "cy", "until": 600, "note": "aisle"},
+    ]
+    with pytest.raises(ValueError, match="unknown snapshot format"):
+        old.restore(io.BytesIO(snapshot_of(new)))
+    with pytest.raises(ValueError, match="unknown snapshot format"):
+        new.restore(io.BytesIO(snapshot_of(new).replace(b'"version": 2', b'"version": 3')))
+    with pytest.raises(NotImplementedError):
+        apply(new, None, "enable", 3)
+    new.restore(io.BytesIO(snapshot_of(old)))
+    assert (new.version, new.refunds) == (1, 0)
+    commands = [*requests, *early, (None, "enable", 2), *early]
+    check_fsm(NEW["Seats"], [NEW["encode"](key, 0, *command) for key, *command in commands])
+
+
+@pytest.fixture
+def service(tmp_path):
+    with closing(Service(tmp_path / "service")) as service:
+        yield service
+
+
+@pytest.fixture
+def careless(tmp_path):
+    """A release that refuses long holds at once."""
+    rule = "if seat in self.seats"
+    (tmp_path / "seats.py").write_text(
+        (EXAMPLE / "seats.py").read_text().replace(rule, f"{rule} or seconds > 600")
+    )
+    return tmp_path
+
+
+@contextmanager
+def clients(service):
+    """Hold and buy seats throughout the block. A doubled request would be refused, and a lost one shows at the end."""
+
+    def send(members, path):
+        def attempt():
+            response = service.send_once(next(members), path, path)
+            return response[0] != 503 and response
+
+        response = eventually(attempt, path, pause=0.02)
+        assert (response[0], eventually(attempt, path, pause=0.02)) == (200, response)
+
+    def run(owner):
+        members = cycle(NAMES)
+        for number in count():
+            send(members, f"/seats/{owner}{number}/hold?owner={owner}&seconds=600")
+            send(members, f"/seats/{owner}{number}/buy?owner={owner}")
+            sold[f"{owner}{number}"] = {"state": "sold", "owner": owner}
+            if stopping.wait(0.3):
+                return
+
+    sold, stopping = {}, threading.Event()
+    with ThreadPoolExecutor() as pool:
+        futures = [pool.submit(run, owner) for owner in ("x", "y")]
+        try:
+            yield
+        finally:
+            stopping.set()
+    for future in futures:
+        future.result()
+    assert {seat: service.send("n1", f"/seats/{seat}")[1] for seat in sold} == sold
+
+
+@pytest.mark.slow
+def test_a_careless_release_does_not_start_and_going_back_loses_nothing(service, careless, capfd):
+    service.deploy(code_of("31adf864", "examples/reservations") / "examples/reservations")
+    service.start(*NAMES)
+    held = service.send("n1", HOLD, "k1")
+    with clients(service):
+        service.deploy(EXAMPLE, *NAMES)  # This adopts the base class.
+        assert "diverged" not in capfd.readouterr().err
+        service.stop("n1")
+        service.deploy(careless)
+        with pytest.raises(subprocess.CalledProcessError) as failed:
+            service.run(CHECK)
+        assert "replays differently" in failed.value.output
+        service.launch("n1")
+        assert service.processes["n1"].wait(WAIT_TIMEOUT) == 1
+        assert "ReplicaDivergedError" in capfd.readouterr().err
+        service.deploy(EXAMPLE, "n1")
+    assert service.send("n1", "/seats/a1") == held
+    service.check_healthy()
+
+
+@pytest.mark.slow
+def test_a_canary_puts_nothing_new_into_the_log(service):
+    service.start(*NAMES)
+    with clients(service):
+        service.deploy(SECOND, "n1")
+        for path in "/seats/a1/refund?owner=ann", f"{HOLD}&note=aisle":
+            assert service.send_once("n1", path, "k1") == (503, {"error": "not enabled yet"})
+        for version in 1, 2:
+            assert service.operate("n1", f"/operator/version/{version}", "") == (
+                409,
+                {"active": 1, "common": 1},
+            )
+    service.check_healthy()
+    assert [line.split()[-3] for line in service.run("pyraft status").splitlines()[:4]] == [
+        "CODE",
+        "2",
+        "1",
+        "1",
+    ]
+    service.stop("n2")
+    with closing(LMDBStore(service.home / "data/n2")) as store:
+        log = b"".join(entry.data for entry in store.get_logs(1, store.last_index(), 1 << 30))
+    assert [word in log for word in (b"hold", b"refund", b"aisle", b"enable")] == [True, False, False, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_the_runbook_recovers_a_write_that_only_the_old_member_accepted(service, careless, has_snapshot):
+    service.start(*NAMES)
+    with clients(service):
+        service.send("n1", "/seats/a0/hold?owner=ann&seconds=3600", "k0")
+        for name in NAMES:
+            service.send(name, "/seats/a0")
+            service.snapshot(name)
+        service.deploy(careless, "n1", "n2")
+    held = service.send("n3", HOLD, "k1")
+    assert held[0] == 200
+    assert service.processes["n3"].wait(WAIT_TIMEOUT) == 1
+    for name in "n1", "n2":
+        assert service.send(name, "/seats/a1") == (200, {"state": "free"})
+        if has_snapshot:
+            service.snapshot(name)
+
+    service.env["STOP_ON_DIVERGENCE"] = "0"
+    service.deploy(EXAMPLE)
+    for name in "n3", "n1", "n2":
+        service.stop(name)
+        service.launch(name)
+        service.send(name, "/seats/a1")  # A member that is reported as diverged is not ready.
+    if has_snapshot:
+        service.run("pyraft backup chosen.backup --servers http://127.0.0.1:8003/raft")
+        service.run("pyraft restore chosen.backup --yes")
+    service.run("pyraft verify --accept-replay")
+    service.check_healthy()
+    del service.env["STOP_ON_DIVERGENCE"]
+    service.stop("n3")
+    shutil.rmtree(service.home / "data/n3")
+    service.deploy(EXAMPLE, "n3", "n1", "n2")
+    assert [service.send(name, "/seats/a1") for name in NAMES] == [held] * 3
+    service.check_healthy()
+
+
+@pytest.mark.slow
+def test_a_careful_release_survives_going_back_a_leader_kill_and_a_rebuilt_member(service, capfd):
+    service.secure()
+    service.start(*NAMES)
+    held, refused = (service.send("n1", HOLD, key) for key in ("k1", "k2"))
+    with clients(service):
+        service.stop("n1")
+        service.deploy(SECOND)
+        assert "the same outcomes as the original run" in service.run(CHECK)
+        service.deploy(SECOND, "n1", "n2")
+        service.snapshot("n1")
+        service.check_healthy()
+        service.deploy(EXAMPLE, "n1", "n2")
+        service.deploy(SECOND, *NAMES)
+        assert service.send("n1", "/operator/version/2", body="")[0] == 403
+        assert json.loads(service.run(SWITCH)) == {"active": 2}
+        service.stop(leader := eventually(service.leader), signal.SIGKILL)
+        shutil.rmtree(service.home / "data" / leader)
+        service.start(leader)
+    assert [service.send(leader, HOLD, key) for key in ("k1", "k2")] == [held, refused]
+    assert service.send(leader, HOLD, "k3") == (409, {"error": "choose another seat"})
+    assert [service.send(name, "/seats/x0/refund?owner=x", "k4")[1] for name in NAMES] == [{"refund": 1}] * 3
+    service.check_healthy()
+    assert "diverged" not in capfd.readouterr().err
+
+    # After the switch, the first release stops instead of diverging.
+    service.stop("n2")
+    service.deploy(EXAMPLE)
+    service.launch("n2")
+    assert service.processes["n2"].wait(WAIT_TIMEOUT) == 1
+    assert "unknown command 'v2/enable'" in capfd.readouterr().err
+    service.deploy(SECOND, "n2")
+    service.check_healthy()

@@ -1,0 +1,174 @@
+"""The pages of the service's tutorial, and processes that run a copy of examples/reservations."""
+
+import ast
+import io
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import ssl
+import subprocess
+import sys
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+
+import pytest
+
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.markdown import blocks_of
+from tests.support.ports import free_ports
+from tests.support.project import PROJECT
+
+EXAMPLE = PROJECT / "examples" / "reservations"
+NAMES = ("n1", "n2", "n3")
+
+
+def blocks(page, language):
+    text = (PROJECT / "docs" / "tutorial" / f"{page}.md").read_text()
+    return [block.code for block in blocks_of(text, page) if block.language == language]
+
+
+def definitions(*sources):
+    """Return the statements of a module by the name that they define. A later one replaces an earlier one."""
+
+    def visit(body, scope):
+        for node in body:
+            match node:
+                case ast.ClassDef():
+                    yield node.name, [ast.unparse(base) for base in node.bases]
+                    yield from visit(node.body, f"{node.name}.")
+                case ast.FunctionDef() | ast.AsyncFunctionDef():
+                    yield scope + node.name, ast.unparse(node)
+                case ast.Assign():
+                    yield scope + ast.unparse(node.targets[0]), ast.unparse(node)
+                case ast.ImportFrom():
+                    yield from ((alias.name, node.module) for alias in node.names)
+                case ast.Expr(ast.Constant()):
+                    pass
+                case _:
+                    yield ast.unparse(node), ""
+
+    return dict(visit(ast.parse("\n".join(sources)).body, ""))
+
+
+def snapshot_of(fsm):
+    fsm.snapshot().persist(sink := io.BytesIO())
+    return sink.getvalue()
+
+
+class Service:
+    """The members share one directory. Shell commands from the pages run there, on this service's ports."""
+
+    def __init__(self, home, names=NAMES):
+        self.base, self.ports, self.processes = free_ports(15)[0], {}, {}
+        self.home, self.host, self.tls, self.headers = shutil.copytree(EXAMPLE, home), "127.0.0.1", None, {}
+        program = home / "bin" / "pyraft"
+        program.parent.mkdir()
+        program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n')
+        program.chmod(0o755)
+        self.env = os.environ | {"PYTHONPATH": str(PROJECT), "PATH": f"{program.parent}:{os.environ['PATH']}"}
+        self.source(blocks("build-a-service", "sh")[0].partition("python -m")[0])
+        self.token = self.env["PYRAFT_TOKEN"]
+        self.add(*names)
+        self.env["PYRAFT_SERVERS"] = ",".join(self.env["PYRAFT_SERVERS"].split(",")[: len(names)])
+
+    def add(self, *names):
+        self.ports |= {name: self.base + int(name[1]) for name in names}
+        self.env["MEMBERS"] = json.dumps(
+            {name: f"{self.host}:{port + 10}" for name, port in self.ports.items()}
+        )
+
+    def secure(self):
+        """Enable TLS and authentication as the second page does, and return its commands that watch the cluster."""
+        if not (shutil.which("openssl") and shutil.which("curl")):
+            pytest.skip("needs openssl and curl")
+        caller, start, watch, *_ = blocks("run-it-in-production", "sh")
+        self.run(
+            blocks("../operations/security", "sh")[0]
+            + "issue n4 members-ca serverAuth,clientAuth DNS:localhost"
+        )
+        self.source(caller + start.partition("python -m")[0] + watch.partition("pyraft status")[0])
+        self.env["LISTEN"] = "127.0.0.1"
+        self.host, self.tls = "localhost", ssl.create_default_context(cafile=self.home / "members-ca.pem")
+        self.headers = {"Authorization": f"Bearer {self.env['SHOP_TOKEN']}"}
+        return watch
+
+    def run(self, script):
+        script = re.sub(r"n\d\.example", "localhost", script)
+        script = re.sub(
+            r":([78])00(\d)\b", lambda n: f":{self.base + int(n[2]) + 10 * (n[1] == '7')}", script
+        )
+        return subprocess.check_output(
+            ["sh", "-ec", script], cwd=self.home, env=self.env, text=True, timeout=2 * WAIT_TIMEOUT
+        )
+
+    def source(self, script):
+        dump = shlex.join([sys.executable, "-c", "import json, os; print(json.dumps(dict(os.environ)))"])
+        self.env = json.loads(self.run(script + dump))
+
+    def launch(self, name):
+        command = [sys.executable, "-m", "service", name, str(self.ports[name])]
+        self.processes[name] = subprocess.Popen(command, cwd=self.home, env=self.env)
+
+    def start(self, *names):
+        for name in names:
+            self.launch(name)
+        for name in names:
+            assert self.send(name, "/raft/v1/ready")[0] == 200
+
+    def stop(self, name, number=signal.SIGTERM):
+        self.processes[name].send_signal(number)
+        return self.processes[name].wait(WAIT_TIMEOUT)
+
+    def deploy(self, release, *names):
+        """Install the code in the folder ``release``, and restart ``names`` one at a time."""
+        shutil.rmtree(self.home / "__pycache__", ignore_errors=True)
+        for file in release.glob("*.py"):
+            shutil.copy(file, self.home)
+        for name in names:
+            self.stop(name)
+            self.start(name)
+
+    def connect(self, name):
+        if self.tls:
+            return closing(
+                HTTPSConnection(self.host, self.ports[name], timeout=WAIT_TIMEOUT, context=self.tls)
+            )
+        return closing(HTTPConnection(self.host, self.ports[name], timeout=WAIT_TIMEOUT))
+
+    def send_once(self, name, path, key=None, body=None, **headers):
+        """Return the status and the body. A request with a key or a body is a POST."""
+        headers = self.headers | headers | ({"Idempotency-Key": key} if key else {})
+        with suppress(OSError, HTTPException), self.connect(name) as connection:
+            connection.request("POST" if key or body is not None else "GET", path, body, headers)
+            response = connection.getresponse()
+            return response.status, json.load(response)
+        return 503, None
+
+    def send(self, name, path, *arguments, **options):
+        """Repeat a request while its outcome is unknown."""
+
+        def attempt():
+            response = self.send_once(name, path, *arguments, **options)
+            return response[0] != 503 and response
+
+        return eventually(attempt, f"{name} answers {path}", pause=0.05)
+
+    def operate(self, name, path, body=None):
+        return self.send(name, path, body=body, Authorization=f"Bearer {self.token}")
+
+    def leader(self):
+        return self.operate("n1", "/raft/v1/status")[1]["leader"]
+
+    def snapshot(self, name):
+        assert self.operate(name, "/raft/v1/snapshot", "")[0] == 200
+
+    def check_healthy(self):
+        check = "pyraft status --strict >&2 && pyraft verify || true"
+        eventually(lambda: "3 of 3 members have equal states" in self.run(check), "the cluster is healthy")
+
+    def close(self):
+        for name in self.processes:
+            self.stop(name, signal.SIGKILL)
