@@ -15,7 +15,8 @@ class Leadership:
     """One term in which this server leads, from ``Raft.leaderships``.
 
     ``async with`` cancels its block when the leadership is lost, and absorbs that cancellation but no other.
-    If the block awaits ``lost``, that wait is canceled, and a ``finally`` clause around it runs to its end.
+    If the block ends only by awaiting ``lost``, that wait is canceled, and a ``finally`` clause around it runs to its
+    end. Otherwise, put a cleanup that awaits outside the block.
 
     A loop must also test ``lost.done()`` and handle ``RaftError``, in a coroutine as well as in a thread. The block
     is canceled only once, and ``asyncio.wait_for`` or a task group can drop a cancellation that coincides with an

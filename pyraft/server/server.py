@@ -436,7 +436,7 @@ class Server:
             # On another machine, the path of a Unix socket would lead to another member or to none.
             "clients": None if self._socket_path else f"{self._advertised_host()}:{port}",
             "run": self._run_id,
-            "tokens": "" if self._rights is None else self._rights.mark,
+            "tokens": self._reloader.mark(),
             "joins": self._join_problem is not None,
             "problems": [*filter(None, [self._join_problem])],
             # Listed as a warning, because a problem would mark a working cluster as degraded.
@@ -448,7 +448,12 @@ class Server:
         rights there.
         """
         rights, caller_filter = self._rights, None
-        if tls is not None and rights is not None and rights.limits_certificates and shares_ca(tls):
+        if (
+            tls is not None
+            and rights is not None
+            and getattr(rights, "limits_certificates", False)
+            and shares_ca(tls)
+        ):
             caller_filter = MemberPortFilter(rights, tls, self._known_members)
         transport = cast("DualTransport | GrpcTransport", RaftInternals(self.raft).transport)
         if self._has_default_transport:
@@ -580,7 +585,7 @@ def _check_security_types(tls: object, rights: object, insecure: object) -> None
 def _check_access_control(
     host: str, clients: str, tls: Tls | None, rights: AccessList | None, insecure: bool
 ) -> None:
-    if rights is not None and tls is None and rights.needs_certificates:
+    if tls is None and getattr(rights, "needs_certificates", False):  # A subclass need not have entries.
         raise ConfigError(
             "the access list contains only certificates, which clients cannot present without TLS: pass "
             "tls= or add tokens"

@@ -47,7 +47,7 @@ class SnapshotSink(ABC):
     Attributes:
         lineage: The value for ``SnapshotMeta.lineage``, which the server sets before ``close``. A store may
             ignore it, but a server that starts from such a snapshot takes longer to detect a log from another
-            cluster.
+            cluster. It also cannot recognize another cluster's snapshot, which may then replace its log.
     """
 
     lineage: bytes = b""

@@ -171,3 +171,8 @@ def origin_of(lineage: bytes) -> Checkpoint | None:
     if checksums is None or checksums.since:
         return None
     return next((each for each in checksums.checkpoints if each.last_index == ORIGIN_INDEX), None)
+
+
+def are_different_clusters(lineage: bytes, other: bytes) -> bool:
+    """Return whether both encoded checksums identify their clusters, and those differ."""
+    return len({origin_of(lineage), origin_of(other)} - {None}) > 1

@@ -273,8 +273,8 @@ def _check_matches(disk: DiskFsm, position: StatePosition, log: NodeLog) -> None
 def _foreign(disk: DiskFsm, index: int) -> CorruptStoreError:
     return _rejection(
         f"the state in {disk.directory} belongs to another cluster: it was built from a log that differs from "
-        f"this server's at or before entry {index}. It may have been copied from another server, or the "
-        "wrong disk may be mounted"
+        f"this server's at or before entry {index}. It may have been copied from another server, the "
+        "wrong disk may be mounted, or the server may have been given another cluster's snapshot store"
     )
 
 

@@ -15,6 +15,7 @@ from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.events import CapturedState
 from ..apply.persist import BeforeWrite, write_snapshot
 from ..rules.election import LogPosition
+from ..rules.log_checksum import are_different_clusters
 from ..services import NodeServices
 from ..state.leadership import PeerReplication
 from .retention import LogRetention
@@ -86,10 +87,15 @@ class FullSnapshots:
     def find(self, is_suitable: Callable[[SnapshotMeta], bool]) -> SnapshotMeta | None:
         """Return the newest snapshot that the log continues from and that ``is_suitable`` accepts."""
         log = self._node.state.log
-        for meta in list_snapshots(self._store):
+        for meta in self._list():
             if meta.id != self._unreadable and log.term_at(meta.index) == meta.term and is_suitable(meta):
                 return meta
         return None
+
+    def _list(self) -> list[SnapshotMeta]:
+        """List the snapshots, except those of another cluster, which must be neither sent nor removed."""
+        own = self._node.state.log.checksum.encode()
+        return [meta for meta in list_snapshots(self._store) if not are_different_clusters(meta.lineage, own)]
 
     def is_readable(self, meta: SnapshotMeta) -> bool:
         try:
@@ -159,7 +165,7 @@ class FullSnapshots:
         """
         applied = self._node.fsm.applied.index
         try:
-            listed = list_snapshots(self._store)
+            listed = self._list()
         except RaftError:  # remove_unneeded() logs the error
             return False
         return any(meta.index <= applied and not self._is_redundant(meta) for meta in listed)
@@ -176,7 +182,7 @@ class FullSnapshots:
             for claim in self._claims
             if now < claim.until or (not claim.is_single_use and retention.can_continue(claim.meta))
         ]
-        listed = list_snapshots(self._store)
+        listed = self._list()
         ids = {meta.id for meta in listed}
         self._removed &= ids
         self._written &= ids

@@ -26,7 +26,13 @@ from ...log import Log
 from ...logstore.base import LogStore
 from ...runtime.limits import Limits
 from ..rules.election import START_OF_LOG, LogPosition
-from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, decode_checksums, origin_of
+from ..rules.log_checksum import (
+    Checkpoint,
+    LogChecksums,
+    add_to_checksum,
+    are_different_clusters,
+    decode_checksums,
+)
 from .log_checksum import CACHE_INTERVAL_ENTRIES, RunningChecksum
 from .log_sizes import LogSizes
 
@@ -92,7 +98,7 @@ class NodeLog:
             StorageError: If the store cannot be read, its first and last indexes are inconsistent, there is a
                 gap between the snapshot and the log, or the snapshot of another cluster would replace the log.
         """
-        self.has_foreign_snapshot = len({origin_of(lineage), origin_of(saved)} - {None}) > 1
+        self.has_foreign_snapshot = are_different_clusters(lineage, saved)
         self._replaced: tuple[int, int] | None = None  # The first and last index for ``discard_replaced``.
         self._store = store
         self.snapshot = snapshot
@@ -175,8 +181,9 @@ class NodeLog:
         if self.first_index > snapshot.index + 1:
             raise CorruptStoreError(
                 f"the log starts at entry {self.first_index}, but the latest readable snapshot ends at "
-                f"entry {snapshot.index}, so the entries in between are lost. Remove this server from the "
-                "cluster, clear its data directory, and add it again"
+                f"entry {snapshot.index}, so the entries in between are lost, unless the server was given the wrong "
+                "snapshot store. Check that first. Remove this server from the cluster, clear its data directory, "
+                "and add it again only if the store is right"
             )
         is_short = self.last.index < snapshot.index
         if is_short or (

@@ -256,7 +256,12 @@ class AccessList:
         """
         file = Path(path)
         stamp = file_stamp(file)  # Take the stamp first, so that a change during the read triggers a reload.
-        rights = cls(cls._read(file))
+        rights = cls(entries := cls._read(file))
+        if not hasattr(rights, "_tokens"):  # The mark must be the same before and after a reload.
+            plain = AccessList(entries)
+            rights._tokens = plain._tokens
+        if not hasattr(rights, "version"):
+            rights.version = 0
         rights.file, rights._stamp, rights._seen = file, stamp, stamp
         rights._directory = Path() if file.is_absolute() else Path.cwd()
         rights._problem, rights._constructor = None, cls
@@ -278,7 +283,7 @@ class AccessList:
         Raises:
             ConfigError: As for ``load``, once per change of the file. The previous entries remain in effect.
         """
-        if not hasattr(self, "_stamp") or self.file is None:  # A subclass need not call __init__.
+        if not hasattr(self, "_constructor") or self.file is None:  # A subclass need not call __init__.
             return False
         file = self._directory / self.file
         seen, self._seen = self._seen, file_stamp(file)
@@ -303,13 +308,13 @@ class AccessList:
     def _replace_entries(self, entries: list[tuple[str, str, str]]) -> None:
         plain, kind = AccessList(entries), type(self)
         try:
-            fresh = getattr(self, "_constructor", AccessList)(entries)
+            fresh = self._constructor(entries)
         except Exception as error:
             # Using the file as it is could grant rights that the constructor would have lowered.
             self._set_tokens(
                 [
                     (name, min(level, new_level), credential)
-                    for name, level, credential in getattr(self, "_tokens", ())
+                    for name, level, credential in self._tokens
                     for new_name, new_level, new_credential in plain._tokens
                     if credential == new_credential and (credential != CERTIFICATE or name == new_name)
                 ]
@@ -327,9 +332,9 @@ class AccessList:
         self._set_tokens(getattr(fresh, "_tokens", plain._tokens))
 
     def _set_tokens(self, tokens: list[tuple[str, int, str]]) -> None:
-        if tokens != getattr(self, "_tokens", None):
+        if tokens != self._tokens:
             self._tokens = tokens
-            self.version = getattr(self, "version", 0) + 1
+            self.version += 1
 
     @staticmethod
     def _read(path: Path) -> list[tuple[str, str, str]]:

@@ -99,6 +99,15 @@ def test_a_newer_foreign_snapshot_does_not_replace_a_compacted_log(tmp_path, fsm
     histories.check(tmp_path, fsm)
 
 
+def test_a_state_on_disk_does_not_remove_an_older_foreign_snapshot(tmp_path):
+    compacted_cluster(tmp_path, OnDiskKvFsm, "ours", 35)
+    theirs = compacted_cluster(tmp_path / "other", KvFsm, "theirs", 5)
+    (kept,) = FileSnapshotStore(theirs).list()
+    with histories.member(tmp_path, OnDiskKvFsm, snapshots=theirs) as raft:
+        raft.read_index(WAIT_TIMEOUT).result()
+    assert kept in FileSnapshotStore(theirs).list()
+
+
 def test_a_recovery_checks_a_state_on_disk_before_it_deletes_the_log(tmp_path):
     compacted_cluster(tmp_path, OnDiskKvFsm, "ours", 35)
     theirs = compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100)

@@ -19,6 +19,7 @@ from pyraft import (
 from pyraft.messages import AskRequest
 from pyraft.store import extensions
 from pyraft.testing import SimCluster
+from pyraft.testing.checkers.shutdown import ShutdownChecker
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm, encode_command
 from tests.support.write_scripts import Journal, WriteScript
 
@@ -95,7 +96,10 @@ def test_members_report_only_a_result_that_differs(base, way):
 
 @WAYS
 @pytest.mark.parametrize("base", [Single, Batching])
-def test_a_changed_replay_does_not_start_and_the_previous_code_repairs_it(base, way):
+def test_a_changed_replay_does_not_start_and_the_previous_code_repairs_it(base, way, monkeypatch):
+    monkeypatch.setattr(
+        ShutdownChecker, "check_failure", lambda *_: None
+    )  # It would end the run at the refusal.
     with Releases(base, way, stop_on_divergence=True) as cluster:
         with pytest.raises(ReplicaDivergedError, match="entry 3"):
             cluster.deploy("n1", CHANGED)

@@ -110,6 +110,11 @@ def test_an_app_accepts_a_list_that_skips_the_base_constructor(tmp_path, rights)
             assert send_http(member, "GET", "/v1/status", authorization=f"Bearer {token}").status == status
 
 
+def test_a_server_accepts_a_list_that_skips_the_base_constructor(tmp_path):
+    with running(tmp_path, 1, rights=Database()) as (server,):
+        assert send_http(server, "GET", "/v1/status", authorization="Bearer ann").status == 200
+
+
 def test_a_second_app_reloads_its_own_file(tmp_path, file):
     (other := tmp_path / "other").write_text(line("cat"))
     rights = AccessList.load(other)
