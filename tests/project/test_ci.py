@@ -17,6 +17,7 @@ case $call in
 $FAILING) echo '1 failed in 0.1s'; exit 1 ;;
 git*) echo false ;;
 python*version_info*) echo 3.98 ;;
+python*sqlite_version*) echo 'Python 3.98.1: ' ;;
 'make env VENV='*) mkdir -p "${2#VENV=}/bin" && ln -s "$0" "${2#VENV=}/bin/python" ;;
 'make test'*) echo '1 passed in 0.1s' ;;
 esac
@@ -76,6 +77,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
     assert done.returncode == 0
     assert re.findall(r"^(\S+) +\d+ s  ", done.stdout, re.MULTILINE) == stages
     assert done.stdout.endswith("CPUs\n1 passed in 0.1s\n")
+    assert re.search(r"^slow .* Python 3\.98\.1: 1 passed", done.stdout, re.MULTILINE)
     assert len(whole) == len(stages)
     assert [stage for stage in stages if run(project, stage).returncode] == []
     assert sorted(targets()) == sorted(whole)
@@ -88,6 +90,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
         ("make env PYTHON=*", "check"),
         ("make * check", "check"),
         ("make test *", "quick-3.98"),
+        ("python * kubernetes-validate", "slow"),
         ("python * uwsgi", "slow"),
         ("make test-slow *", "slow"),
         ("make simulate*", "simulator"),
