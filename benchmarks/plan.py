@@ -240,16 +240,15 @@ def catching_up() -> list[Group]:
 
 
 def published() -> list[Group]:
-    """Return the plan behind the documentation's comparison with hashicorp/raft (ten minutes)."""
+    """Return the plan behind the documentation's comparison with hashicorp/raft (15 minutes)."""
     boltdb, wal, cached, cached_grpc = (
         SUBJECTS_BY_NAME[f"hashicorp-{name}-tuned"]
         for name in ("boltdb-tcp", "wal-tcp", "wal-cached-tcp", "wal-cached-grpc")
     )
     in_readme = [PYRAFT_GRPC, PYRAFT_TCP, boltdb, cached]
     short_turns = {"seconds": 0.5, "warm_up": 0.1, "takes_turns": True}
-    load = Group(
-        "load", [*in_readme, cached_grpc, wal], 9, [ONE, arrivals(1000), clients(64), *PEAK], **short_turns
-    )
+    cases = [ONE, arrivals(1000), clients(64), *PEAK]
+    load = Group("load", [*in_readme, cached_grpc, wal], 9, [*cases, *forwarded(*cases)], **short_turns)
     rates = [arrivals(rate) for rate in (300, 1000, 3000, 10_000)]
     random = Group("arrivals", [PYRAFT_GRPC, cached_grpc], 9, rates, **short_turns)
     return [

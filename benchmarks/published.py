@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-from .plan import ONE, PEAK, Case, Group, arrivals, clients
+from .plan import ONE, PEAK, Case, Group, arrivals, clients, forwarded
 from .subjects import Subject
 from .tables import Values, failover_seconds, markdown
 
@@ -23,7 +23,7 @@ _COLORS = {"pyraft": "#2f81f7", "hashicorp": "#db6d28"}
 
 
 def report(groups: Sequence[Group], values: Values) -> str:
-    """Return the README's table, the same with all subjects, and the table of arrivals."""
+    """Return the README's table, the same with all subjects, and the tables of forwarded commands and arrivals."""
     parts = []
     if loads := _named(groups, "load"):
         lines = _load_lines(loads, values)
@@ -33,8 +33,8 @@ def report(groups: Sequence[Group], values: Values) -> str:
             cells = [f"{median(seconds):.2f} s" if seconds else "Not measured" for seconds in kills]
             short.append(["**Failover** after the leader's process is killed", *cells])
         parts += ["### For the README", markdown(short), "### For the performance page", markdown(lines)]
-    shown = set(map(_disk, loads))  # Those tables have a row for arrivals.
-    if found := [group for group in _named(groups, "arrivals") if _disk(group) not in shown]:
+        parts.append(markdown(_forwarded_lines(loads, values)))
+    if found := _named(groups, "arrivals"):
         parts.append(markdown(_arrival_lines(found, values)))
     return "\n\n".join(parts)
 
@@ -45,6 +45,27 @@ def _load_lines(groups: Sequence[Group], values: Values) -> list[list[str]]:
         lines.append([f"**{_disk(group)}**", *[""] * len(group.subjects)])
         for title, cases in _ROWS.items():
             best = [max(_median(values, group, case, each) for case in cases) for each in group.subjects]
+            lines.append([title, *(_cell(value, cases[0]) for value in best)])
+    return lines
+
+
+def _forwarded_lines(groups: Sequence[Group], values: Values) -> list[list[str]]:
+    subjects = [each for each in groups[0].subjects if each.library == "pyraft"]
+    lines = [
+        [
+            "With `forward=True`",
+            *(f"{_title(each)}, {at}" for each in subjects for at in ("leader", "follower")),
+        ]
+    ]
+    for group in groups:
+        lines.append([f"**{_disk(group)}**", *[""] * 2 * len(subjects)])
+        for title, cases in _ROWS.items():
+            roles = list(zip(*map(forwarded, cases), strict=True))
+            best = [
+                max(_median(values, group, case, each) for case in role)
+                for each in subjects
+                for role in roles
+            ]
             lines.append([title, *(_cell(value, cases[0]) for value in best)])
     return lines
 

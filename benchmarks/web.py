@@ -90,7 +90,10 @@ def send_requests(address: str, case: Case, seconds: float, rng: Random) -> list
 class Service:
     """Three member processes, which run until ``stack`` is closed."""
 
-    def __init__(self, stack: ExitStack, home: Path, library: Path, sync_delay_ms: int) -> None:
+    def __init__(
+        self, stack: ExitStack, home: Path, library: Path, sync_delay_ms: int, base: str = ""
+    ) -> None:
+        """With ``base``, the state machine has the tutorial's responses, and the base class of that name."""
         folder, addresses = Path(stack.enter_context(TemporaryDirectory(dir=home))), free_addresses(6)
         members, self._addresses = {f"n{n}": addresses[n] for n in range(3)}, addresses[3:]
         command = ["env", f"PYTHONPATH={library}"]
@@ -98,7 +101,7 @@ class Service:
             peers.provide("slow-sync")
             command += [f"LD_PRELOAD={peers.slow_sync_library()}", f"SYNC_DELAY_MS={sync_delay_ms}"]
         command += [sys.executable, "-P", str(Path(__file__).with_name("web_server.py"))]
-        settings = [[str(folder / id), id, self._addresses[n], members] for n, id in enumerate(members)]
+        settings = [[str(folder / id), id, self._addresses[n], members, base] for n, id in enumerate(members)]
         self._members = stack.enter_context(running(folder, [[*command, json.dumps(s)] for s in settings]))
         self._acknowledged = 0
         self.roles()
@@ -133,40 +136,54 @@ class Service:
         )
 
 
-def run(home: Path, libraries: list[Path], names: list[str], rounds: int, seconds: float) -> str:
-    """Return a table with the figures of the last library, and their ratios to those of the first."""
+def run(
+    home: Path,
+    libraries: list[Path],
+    names: list[str],
+    rounds: int,
+    seconds: float,
+    is_versioned: bool = False,
+) -> str:
+    """Return a table with the figures of the last library, and their ratios to those of the first.
+
+    With ``is_versioned``, the last runs a ``VersionedFSM``, and the first a plain ``FSM`` with the same results.
+    """
+    sides = [(each, "") for each in libraries]
+    if is_versioned:
+        sides = [(libraries[0], "FSM"), (libraries[-1], "VersionedFSM")]
     rows = [(name, role) for name in names for role in ("leader", "follower")]
     rows = [row for row in rows if row != ("local", "follower")]
-    figures: dict[tuple[str, str, Path], list[float]] = defaultdict(list)
+    figures: dict[tuple[str, str, tuple[Path, str]], list[float]] = defaultdict(list)
     with ExitStack() as stack:
         delays = {CASES[name].sync_delay_ms for name in names}
         services = {
-            (each, delay): Service(stack, home, each, delay) for each in libraries for delay in delays
+            (each, delay): Service(stack, home, each[0], delay, each[1]) for each in sides for delay in delays
         }
         for number in range(rounds):
             for name, role in rows:
-                for library in libraries[:: -1 if number % 2 else 1]:
-                    service = services[library, CASES[name].sync_delay_ms]
-                    figures[name, role, library].append(
+                for side in sides[:: -1 if number % 2 else 1]:
+                    service = services[side, CASES[name].sync_delay_ms]
+                    figures[name, role, side].append(
                         service.measure(CASES[name], role, seconds, Random(number))
                     )
         for service in services.values():
             service.roles()
     lines = [["", "At", "This checkout", "Base", "Ratio (95 % interval)"]]
     for name, role in rows:
-        base, this = figures[name, role, libraries[0]], figures[name, role, libraries[-1]]
+        base, this = figures[name, role, sides[0]], figures[name, role, sides[-1]]
         ratio = paired_ratio(list(zip(base, this, strict=True)))
         form = "{:.1f} ms" if CASES[name].is_latency else "{:,.0f}"
         values = [form.format(median(side)) for side in (this, base)]
         lines.append(
             [CASES[name].title, role, *values, f"{ratio.estimate:.2f} ({ratio.low:.2f}–{ratio.high:.2f})"]
         )
-    return markdown(lines if len(libraries) > 1 else [line[:3] for line in lines])
+    return markdown(lines if len(sides) > 1 else [line[:3] for line in lines])
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.web", description=__doc__)
     parser.add_argument("--base", help="a commit to compare with")
+    parser.add_argument("--versioned", action="store_true", help="compare a VersionedFSM with a plain FSM")
     parser.add_argument("--works", nargs="+", choices=CASES, default=list(CASES), help="the cases to run")
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=0.6, help="duration of each workload")
@@ -180,7 +197,7 @@ def main() -> None:
         base = [unpack(options.base, home)] if options.base else []
     except ValueError as error:
         parser.error(str(error))
-    print(run(home, [*base, CHECKOUT], options.works, options.rounds, options.seconds))
+    print(run(home, [*base, CHECKOUT], options.works, options.rounds, options.seconds, options.versioned))
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from typing import Any, BinaryIO
 import uvicorn
 from fastapi import FastAPI
 
+import pyraft
 from pyraft import FSM, Config, Log, Raft
 
 _COMMAND = bytes(128)
@@ -18,7 +19,7 @@ _TIMEOUT = 30.0
 class Counter(FSM):
     value = 0
 
-    def apply(self, log: Log) -> int:
+    def apply(self, log: Log) -> Any:
         self.value += 1
         return self.value
 
@@ -27,6 +28,13 @@ class Counter(FSM):
 
     def restore(self, source: BinaryIO) -> None:
         self.value = int(source.read())
+
+
+class Holds(Counter):
+    """A counter with the responses of the tutorial's service."""
+
+    def apply(self, log: Log) -> Any:
+        return [200, {"state": "held", "owner": "ann", "until": 1.8e9 + super().apply(log) / 7}]
 
 
 def make_app(raft: Raft[Counter]) -> FastAPI:
@@ -46,14 +54,13 @@ def make_app(raft: Raft[Counter]) -> FastAPI:
     return app
 
 
-def main(directory: str, id: str, web_address: str, members: dict[str, str]) -> None:
+def main(directory: str, id: str, web_address: str, members: dict[str, str], base: str) -> None:
+    fsm = type("Seats", (Holds, getattr(pyraft, base)), {})() if base else Counter()
     config = Config(
         snapshot_threshold=1 << 40, heartbeat_timeout=2, election_timeout=2, leader_lease_timeout=2
     )
     host, port = web_address.split(":")
-    with Raft.open(
-        directory, id=id, address=members[id], fsm=Counter(), bootstrap=members, config=config
-    ) as raft:
+    with Raft.open(directory, id=id, address=members[id], fsm=fsm, bootstrap=members, config=config) as raft:
         uvicorn.run(
             make_app(raft), host=host, port=int(port), loop="asyncio", log_level="warning", access_log=False
         )

@@ -185,7 +185,10 @@ def test_published_tables_and_curves_keep_disks_and_subjects_apart():
         for number, subject in enumerate(each.subjects, 1):
             latency = 1000 * (number + subject.sync_delay_ms)
             metrics = {
-                case.name: {"p50_us": latency, "per_second": number * case.arguments.get("window", 1)}
+                case.name: {
+                    "p50_us": latency + 100 * case.on_follower + 200 * ("forward" in case.arguments),
+                    "per_second": number * case.arguments.get("window", 1),
+                }
                 for case in each.cases
             }
             found.append(session(each, subject, 0, **metrics))
@@ -201,6 +204,12 @@ def test_published_tables_and_curves_keep_disks_and_subjects_apart():
     assert cells(text, "**Failover**") == ["Not measured"] * 4
     assert cells(text, "")[3] == "hashicorp/raft, raft-wal with LogCache, TCP"
     assert cells(text, "Median latency at")[1] == "hashicorp/raft, raft-wal with LogCache, gRPC"
-    assert "Fast disk" not in text[text.index("Median latency at") :]
+    assert cells(text[text.index("Median latency at") :], "Fast disk") == ["1.0 ms", "2.0 ms", "0.50"]
+    assert cells(text[text.index("With `forward") :], "Median latency, one") == [
+        "1.2 ms",
+        "1.3 ms",
+        "2.2 ms",
+        "2.3 ms",
+    ]
     assert cells(text, "8 ms added") == ["9.0 ms", "10.0 ms", "0.90"]
     assert [points[300] for _, _, points in published.curves(groups, values)] == [1, 2, 3, 4]

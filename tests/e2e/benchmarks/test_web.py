@@ -26,6 +26,12 @@ def test_table_has_a_figure_for_each_case_and_role(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_versioned_run_has_a_ratio(tmp_path):
+    table = web.run(tmp_path, [PROJECT], ["local"], rounds=2, seconds=0.05, is_versioned=True)
+
+    assert float(table.splitlines()[2].split("|")[5].split()[0]) > 0
+
+
 def test_failed_and_uncounted_writes_void_the_run(tmp_path):
     with ExitStack() as stack:
         service = web.Service(stack, tmp_path, PROJECT, 0)
