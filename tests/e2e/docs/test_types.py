@@ -46,8 +46,10 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         files.append(tmp_path / f"{module_name(block.place)}.py")
         files[-1].write_text(PARTIAL + block.code)
 
-    second = [path for path in EXAMPLES if path.parent.name == "release2"]  # It reuses the names of modules.
-    for output in check(*files, *(path for path in EXAMPLES if path not in second)), check(*second):
+    files += EXAMPLES
+    # The second release of the tutorial reuses the names of its modules.
+    second = [path for path in files if path.parent.name == "release2" or "release_a_change" in path.name]
+    for output in check(*(path for path in files if path not in second)), check(*second):
         assert output.startswith("Success: "), output
 
 
