@@ -199,8 +199,8 @@ class Node:
             self.forwarder.channel,
             self.verifier.channel,
             self.coordinator.channel,
-            self.session_support.channel,
             self.code_versions.channel,
+            self.session_support.channel,
         )
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.reads.retry_with(self.reader.resubmit)

@@ -436,7 +436,7 @@ class Server:
             # On another machine, the path of a Unix socket would lead to another member or to none.
             "clients": None if self._socket_path else f"{self._advertised_host()}:{port}",
             "run": self._run_id,
-            "tokens": self._reloader.mark(),
+            "tokens": getattr(self._rights, "mark", ""),
             "joins": self._join_problem is not None,
             "problems": [*filter(None, [self._join_problem])],
             # Listed as a warning, because a problem would mark a working cluster as degraded.

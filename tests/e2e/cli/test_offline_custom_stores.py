@@ -220,6 +220,13 @@ def test_snapshot_of_another_server_never_replaces_the_log(tmp_path, capsys):
     folder, other = stopped(tmp_path / "n1", KINDS), stopped(tmp_path / "n2", KINDS, writes=9)
     shutil.copytree(other / "snapshot_store", folder / "snapshot_store", dirs_exist_ok=True)
     before = contents(tmp_path)
+    assert "different clusters" in pyraft(capsys, "check", folder, *flags(KINDS), code=5).out
+    assert "different clusters" in pyraft(capsys, "recover", folder, *flags(KINDS), "--yes", code=5).err
+    assert contents(tmp_path) == before
+
+    with closing(SqliteLogStore(folder / "stable_store")) as store:
+        store.set(b"LogChecksum", b"")  # An earlier release has not saved the cluster's ID.
+    before = contents(tmp_path)
     pyraft(capsys, "check", folder, *flags(KINDS))  # A crash during an installation leaves the same state.
     assert "another server" in pyraft(capsys, "recover", folder, *flags(KINDS), "--yes", code=2).err
     assert contents(tmp_path) == before

@@ -184,6 +184,7 @@ def test_overview_requires_a_token_but_the_static_page_does_not(protected):
 def test_help_of_status_explains_every_column(protected, capsys):
     main(["status", "--servers", protected.clients, "--token", "secret"])
     columns = capsys.readouterr().out.splitlines()[0].split()
+    columns.insert(-2, "CODE")  # Only a VersionedFSM adds it.
     with pytest.raises(SystemExit):
         main(["status", "--help"])
     assert re.findall(r"^  ([A-Z]+)  +\w", capsys.readouterr().out, re.M) == columns

@@ -157,9 +157,8 @@ MUTANTS = [
     Mutant(
         "compaction-not-resumed-at-startup",
         "core/node.py",
-        "        context.compact()  # The previous run may have stopped between a snapshot and its "
-        "compaction.\n",
-        "",
+        "if not context.state.log.has_foreign_snapshot:",
+        "if False:",
         "a crash between saving a snapshot and compacting the log leaves the log uncompacted",
     ),
     Mutant(
