@@ -7,18 +7,20 @@ See docs/design/releases.md.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
+from math import isnan
 from typing import Any
 
 from .log import Log
 
 _log = logging.getLogger("pyraft")
 
-_MARKER = b"?"
+_MARKER, _NAN, _LONG_STR, _LONG_BYTES, _LARGE_INT, _PAIRS = range(6)  # MessagePack extension types
 _MAX_DEPTH = 64  # A RecursionError would depend on the interpreter.
 _MAX_VALUES = 1_000_000  # Shared parts count each time, so a small result could otherwise take forever.
-_MAX_INLINE_BYTES = 64
+_MAX_LENGTH = 64  # Longer strings are hashed, which bounds the memory.
 _PIECE_BYTES = 2047  # For more, hashlib releases the GIL, which is slow to reacquire.
 
 
@@ -30,6 +32,10 @@ class ResultEncoder:
 
     def __init__(self, name: str) -> None:
         """Create an encoder whose warning refers to the state machine as ``name``."""
+        import msgpack  # Imported lazily to keep `import pyraft` fast.
+
+        self._pack: Callable[[object], bytes] = msgpack.Packer(unicode_errors="surrogatepass").pack
+        self._extension = msgpack.ExtType
         self._name = name
         self._has_warned = False
         self._remaining = 0
@@ -38,58 +44,70 @@ class ResultEncoder:
         """Return the bytes to compare for the result of ``log``."""
         self._remaining = _MAX_VALUES
         try:
-            return self._encode(result, ())
+            return self._pack(self._normalize(result, ()))
         except OverflowError:
-            return self._skip(f"more than {_MAX_VALUES:,} values")
+            return self._pack(self._skip(f"more than {_MAX_VALUES:,} values"))
         except Exception as error:
-            return self._skip(f"a value that cannot be read ({error!r})")
+            return self._pack(self._skip(f"a value that cannot be read ({error!r})"))
 
-    def _encode(self, value: Any, parents: tuple[int, ...]) -> bytes:
+    def _normalize(self, value: Any, parents: tuple[int, ...]) -> Any:
+        """Return a copy of ``value`` that packs to the same bytes as the copy of any equal value."""
         kind = type(value)  # isinstance() would ask a proxy for its class.
-        if issubclass(kind, str):
-            tag, data = b"s", str.encode(value, "utf-8", "surrogatepass")
-        elif issubclass(kind, int):
-            tag, data = b"t" if kind is bool else b"i", b"%x" % value
-        elif issubclass(kind, (dict, list, tuple)):
-            return self._container(value, kind, parents)
-        elif issubclass(kind, float):
-            tag, data = (
-                b"f",
-                float.hex(value).encode(),
-            )  # It omits a NaN's sign, which depends on the processor.
-        elif issubclass(kind, bytes):
-            tag, data = b"b", bytes.__bytes__(value)
-        else:
-            return b"n" if value is None else self._skip(f"a value of type {kind.__name__}")
-        size = len(data)
-        return b"%b%d:%b" % (tag, size, data if size <= _MAX_INLINE_BYTES else self._hash(data))
-
-    def _container(self, value: Any, kind: type, parents: tuple[int, ...]) -> bytes:
+        if not issubclass(kind, (dict, list, tuple)):
+            return self._scalar(value, kind)
         if len(parents) == _MAX_DEPTH or id(value) in parents:
             return self._skip(f"a value that is nested more than {_MAX_DEPTH} deep, or contains itself")
-        parents, encode = (*parents, id(value)), self._encode
-        if issubclass(kind, dict):
-            self._count(dict.__len__(value))
-            pairs = [encode(key, parents) + encode(item, parents) for key, item in dict.items(value)]
-            pairs.sort()
-            return b"{%b}" % b"".join(pairs)
-        base: Any = list if issubclass(kind, list) else tuple
+        parents += (id(value),)
+        base: Any = dict if issubclass(kind, dict) else list if issubclass(kind, list) else tuple
         self._count(base.__len__(value))
-        return b"[%b]" % b"".join([encode(item, parents) for item in base.__iter__(value)])
+        if base is not dict:
+            return [self._normalize(item, parents) for item in base.__iter__(value)]
+        pairs, has_other_keys = [], False
+        for key, item in dict.items(value):
+            if type(key) is not str or len(key) > _MAX_LENGTH:
+                key = self._normalize(key, parents)
+                has_other_keys |= type(key) is not str
+            if type(item) is not str or len(item) > _MAX_LENGTH:
+                item = self._normalize(item, parents)
+            pairs.append((key, item))
+        if has_other_keys:  # They may have no order, and several may have become the same marker.
+            return self._extension(_PAIRS, b"".join(sorted(map(self._pack, pairs))))
+        pairs.sort()
+        return dict(pairs)
 
-    def _hash(self, data: bytes) -> bytes:
+    def _scalar(self, value: Any, kind: type) -> Any:
+        if value is None or kind is bool:
+            return value
+        if issubclass(kind, int):
+            number = int.__int__(value)
+            return number if -(2**63) <= number < 2**64 else self._hash(_LARGE_INT, b"%x" % number)
+        if issubclass(kind, float):  # The sign of a computed NaN depends on the processor.
+            return self._extension(_NAN, b"") if isnan(value) else float.__float__(value)
+        if issubclass(kind, str):
+            text = str.__str__(value)
+            return (
+                text
+                if len(text) <= _MAX_LENGTH
+                else self._hash(_LONG_STR, text.encode("utf-8", "surrogatepass"))
+            )
+        if issubclass(kind, bytes):
+            data = bytes.__bytes__(value)
+            return data if len(data) <= _MAX_LENGTH else self._hash(_LONG_BYTES, data)
+        return self._skip(f"a value of type {kind.__name__}")
+
+    def _hash(self, code: int, data: bytes) -> Any:
         self._count(len(data) // _PIECE_BYTES)
         hashed = sha256()
         for start in range(0, len(data), _PIECE_BYTES):
             hashed.update(data[start : start + _PIECE_BYTES])
-        return hashed.digest()
+        return self._extension(code, hashed.digest())
 
     def _count(self, values: int) -> None:
         self._remaining -= values
         if self._remaining < 0:
             raise OverflowError
 
-    def _skip(self, part: str) -> bytes:
+    def _skip(self, part: str) -> Any:
         if not self._has_warned:
             self._has_warned = True
             with suppress(Exception):  # The application's log filter must not change an outcome.
@@ -99,4 +117,4 @@ class ResultEncoder:
                     self._name,
                     part,
                 )
-        return _MARKER
+        return self._extension(_MARKER, b"")

@@ -50,22 +50,33 @@ def draw(rng, depth):
     if kind is None:
         return rng.choice(KEYS + NANS + SUBCLASSES)
     items = [draw(rng, depth - 1) for _ in range(rng.randrange(3))]
-    return kind(items if kind in (list, tuple) else [(rng.choice(KEYS), item) for item in items])
+    return kind(
+        items if kind in (list, tuple) else [(rng.choice(KEYS + SUBCLASSES[:2]), item) for item in items]
+    )
 
 
 def test_results_are_equal_exactly_if_the_retry_cache_takes_them_for_one_request(caplog):
     rng = Random(1)
-    values = [{1: 2, "a": 3}, {"a": 3, 1: 2}, *(draw(rng, 2) for _ in range(5000))]
+    values = [
+        {1: 2, "a": 3},
+        {"a": 3, 1: 2},
+        {"1": 0},
+        {SUBCLASSES[1]: 0},
+        *(draw(rng, 2) for _ in range(5000)),
+    ]
     pairs = {(encode(value), Encoder("request", 1 << 30, True).encode(value)) for value in values}
     assert len(pairs) == len({ours for ours, _ in pairs}) == len({theirs for _, theirs in pairs})
     assert not caplog.records
 
 
 def test_the_encoding_is_pinned_because_releases_compare_it():
-    value = (255, {"b": [None, True, 1.5], "a": b"x"}, object(), NANS[1], "x" * 65)
-    assert encode(value) == (
-        b"[i2:ff{s1:ab1:xs1:b[nt1:1f20:0x1.8000000000000p+0]}?f3:nans65:%b]" % sha256(b"x" * 65).digest()
+    value = (255, {"b": [None, True, 1.5], "a": b"x"}, object(), NANS[1], {2: 0, 1: 0})
+    assert encode(value) == bytes.fromhex(
+        "95 ccff 82 a161 c40178 a162 93 c0 c3 cb3ff8000000000000 c70000 c70001 c70605 920100 920200"
     )
+    for code, long, data in (2, "x" * 65, b"x" * 65), (3, b"x" * 65, b"x" * 65), (4, 2**64, b"1" + b"0" * 16):
+        hashed = bytes([0xC7, 32, code]) + sha256(data).digest()
+        assert encode({long: long}) == b"\xc7\x47\x05\x92" + hashed * 2
 
 
 def test_another_part_is_a_marker_with_one_warning_and_the_rest_is_still_compared(caplog):
@@ -86,14 +97,23 @@ def test_another_part_is_a_marker_with_one_warning_and_the_rest_is_still_compare
 def test_the_work_for_one_result_is_bounded(monkeypatch, double):
     monkeypatch.setattr("pyraft._results._MAX_VALUES", 100)
     encoder = ResultEncoder("Test")
-    assert encoder(Log(), reduce(lambda inner, _: double(inner), range(60), 1)) == b"?"
-    assert encoder(Log(), [bytes(100_000)] * 3) == b"?"
-    assert encoder(Log(), [None] * 100) == b"[%b]" % (b"n" * 100)
+    assert encoder(Log(), reduce(lambda inner, _: double(inner), range(60), 1)) == encode(object())
+    assert encoder(Log(), [bytes(100_000)] * 3) == encode(object())
+    assert encoder(Log(), [None] * 100) != encode(object())
 
 
 @pytest.mark.parametrize("value", ["a", b"a", 1, 1.5, [1], (1,), {1: 2}])
 def test_no_method_of_a_subclass_runs(value):
-    names = "__iter__", "__len__", "__getitem__", "__index__", "__bytes__", "__getattribute__"
+    names = (
+        "__iter__",
+        "__len__",
+        "__getitem__",
+        "__index__",
+        "__float__",
+        "__str__",
+        "__bytes__",
+        "__getattribute__",
+    )
     kind = type("Touchy", (type(value),), dict.fromkeys(names, lambda *_: pytest.fail("it was called")))
     assert encode(kind(value)) == encode(value)
 
