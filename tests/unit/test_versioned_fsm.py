@@ -11,8 +11,9 @@ import pytest
 
 from pyraft import ConfigError, Log, Replicated, Sessions, Store, VersionedFSM, command
 from pyraft._results import ResultEncoder
+from pyraft.fsm import capabilities_of
 from pyraft.retry_cache.values import Encoder
-from pyraft.store import SqliteFSM
+from pyraft.store import SqliteFSM, extensions
 from pyraft.testing import check_fsm
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, start_single_server
 from tests.support.http_clusters import running, send_http
@@ -145,6 +146,18 @@ def test_an_invalid_declaration_is_refused(use):
         for bases in (base, VersionedFSM), (VersionedFSM, base):
             with pytest.raises(ConfigError, match="cannot combine VersionedFSM"):
                 use(type("Wrong", bases, methods))
+
+
+def test_the_error_of_a_clients_command_is_compared_by_its_type():
+    def outcome(error):
+        class Raising(Second):
+            def apply(self, log):
+                raise error
+
+        fsm, log = Sessions(Raising()), Log(index=1, extensions=extensions.do())
+        return capabilities_of(fsm).encode_result(log, fsm.apply(log))
+
+    assert outcome(ValueError("a")) == outcome(ValueError("b")) != outcome(KeyError("a"))
 
 
 def test_a_server_reports_the_version_and_leaves_nothing_for_check_to_replay(tmp_path, capsys):

@@ -11,8 +11,9 @@ from unittest.mock import patch
 
 import pytest
 
-from pyraft import CorruptStoreError, Raft
+from pyraft import Configuration, CorruptStoreError, Raft
 from pyraft.logstore import LMDBStore
+from pyraft.recovery import recover_members
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm
 from pyraft.transport import InmemNetwork, InmemTransport
@@ -152,6 +153,26 @@ def test_a_refused_start_keeps_the_log_that_the_snapshot_would_replace(tmp_path,
     with patch.object(*loss[lost]), pytest.raises(CorruptStoreError, match="lost"):
         histories.member(tmp_path, fsm)
     assert log_bounds(tmp_path) == before
+
+
+def test_a_recovery_deletes_the_log_that_its_own_snapshot_replaces(tmp_path):
+    histories.recovery_after_an_interrupted_restore(tmp_path, KvFsm)
+    assert log_bounds(tmp_path) == (0, 0)
+
+
+def test_a_recovery_without_the_state_machine_continues_after_its_own_snapshot(tmp_path):
+    histories.interrupted_restore(tmp_path, KvFsm)
+    snapshots = FileSnapshotStore(tmp_path / "n1")
+    with closing(LMDBStore(tmp_path / "n1")) as store:
+        recover_members("n1", store, store, snapshots, Configuration.of_voters({"n1": "n1:1"}))
+        assert store.first_index() == snapshots.list()[0].index + 1
+    histories.check(tmp_path, KvFsm)
+
+
+def test_a_foreign_snapshot_only_warns_if_the_log_is_empty(tmp_path, caplog):
+    histories.recovery_after_an_interrupted_restore(tmp_path, KvFsm)
+    histories.recover(tmp_path, KvFsm, compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100))
+    assert "belongs to another cluster" in caplog.text
 
 
 def test_the_cluster_id_is_saved_only_if_it_is_missing(tmp_path):

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from pyraft import RaftShutdownError, SnapshotFailedError
+from pyraft import NothingNewToSnapshotError, RaftShutdownError, SnapshotFailedError
 from tests.support.write_scripts import WriteScript, entries_from, votes
 
 COMMANDS = [b"a", b"b", b"c", b"d"]
@@ -83,3 +83,10 @@ def test_a_backup_fails_if_its_thread_cannot_start(new_leader, monkeypatch, is_w
     monkeypatch.setattr(n1.raft._runtime, "spawn", refuse)
     with pytest.raises(SnapshotFailedError, match="can't start new thread"):
         n1.raft.backup(io.BytesIO()).result(1)
+
+
+def test_having_nothing_to_snapshot_is_not_a_problem():
+    with WriteScript() as (script, *_):
+        empty = script.add_server().raft
+        assert isinstance(empty.snapshot().exception(1), NothingNewToSnapshotError)
+        assert "snapshot" not in " ".join(empty.status().problems)

@@ -14,6 +14,7 @@ import pytest
 from pyraft import (
     Config,
     Configuration,
+    CorruptStoreError,
     FSMFailedError,
     LogStore,
     Raft,
@@ -26,6 +27,7 @@ from pyraft import (
     bootstrap_cluster,
 )
 from pyraft.logstore import InmemStore
+from pyraft.runtime.limits import Limits
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.testing.sim.network import SimNetwork, SimTransport
 from pyraft.testing.sim.runtime import SimRuntime
@@ -63,6 +65,8 @@ STOPS = {
         )
         for victim in ("leader", "follower")
     },
+    ("log.get_logs", "leader", OnDiskKvFsm): (StorageError, "log store"),
+    ("transport.call", "leader"): (CorruptStoreError, "fails during a restore"),  # See Raft.restore.
     ("snapshot.list", "leader"): (StorageError, "restored snapshot"),
     ("sink.close", "leader"): (StorageError, "restored snapshot"),
     ("snapshot.open", "follower"): (StorageError, "to restore the FSM"),
@@ -90,8 +94,11 @@ class Outage:
         self.leader.campaign()
         self.rafts["follower"].read_index(10).result()
         self.network.partition([MEMBERS["follower"]], [MEMBERS["leader"], MEMBERS["third"]])
-        for future in [self.leader.apply(WRITE) for _ in range(10)]:
-            future.result(10)
+        self.leader._state.log.limits = Limits(
+            recent_entries=1, chunk_entries=1
+        )  # Or the cache would serve it.
+        for _ in range(10):
+            self.leader.apply(WRITE).result(10)
         self.backup = io.BytesIO()
         self.leader.backup(self.backup).result(10)
         self.backup.seek(0)
@@ -202,3 +209,22 @@ def test_an_error_of_still_reaches_is_not_taken_for_a_lost_snapshot(tmp_path, ca
         assert cluster.leader.failure is None
     assert caplog.text.count("failed to ask the snapshot store") == 1
     assert "were deleted" not in caplog.text
+
+
+def test_a_snapshot_for_a_follower_ends_the_problem_of_a_state_on_disk(tmp_path):
+    with Outage(tmp_path, OnDiskKvFsm) as cluster:
+        cluster.scheduler.sleep(90)  # The backup's snapshot is removed.
+        cluster.failing = "leader", "snapshot.create"
+        assert cluster.leader.backup(io.BytesIO()).exception(5)
+        cluster.failing = None
+        cluster.network.heal()
+        cluster.rafts["follower"].read_index(30).result()
+        assert "injected" not in " ".join(cluster.leader.status().problems)
+
+
+def test_a_failure_to_close_a_sent_snapshot_is_only_logged(tmp_path, caplog):
+    with Outage(tmp_path) as cluster:
+        cluster.failing = "leader", "source.close"
+        cluster.network.heal()
+        cluster.leader.leadership_transfer("follower").result(30)
+    assert "the snapshot store failed to close a snapshot" in caplog.text

@@ -1,6 +1,7 @@
 """``async with`` on a leadership or a lock, around code that drops or miscounts cancellations."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from itertools import count
 
@@ -273,12 +274,28 @@ def test_the_cleanup_after_a_wait_for_the_loss_runs_to_its_end(server, kind, mom
             with pytest.raises(LockLostError):
                 async with client.lock(f"{moment} {miscounts}") as hold:
                     await run(work(hold.lost, hold.lose))
+            assert not hold.lost._guards
         await turns(3)
 
     events = []
     with server.client(timeout=WAIT_TIMEOUT) as client:
         asyncio.run(main())
     assert events == ["cleaned up"]
+
+
+def test_a_waiter_on_another_loop_does_not_cancel_from_its_thread(server):
+    async def wait(lost):
+        await lost
+
+    async def main():
+        async with Leadership(1, client._context.new_future("leadership")) as leadership:
+            leadership.lost.set_result(None)
+            with ThreadPoolExecutor() as pool:
+                pool.submit(asyncio.run, wait(leadership.lost)).result(WAIT_TIMEOUT)
+            return asyncio.current_task().cancelling()
+
+    with server.client(timeout=WAIT_TIMEOUT) as client:
+        assert asyncio.run(main()) == 0
 
 
 def test_a_release_inside_the_block_cancels_nothing(server):
