@@ -17,7 +17,7 @@ import pytest
 from pyraft.errors import ConfigError, LeadershipLostError, WouldDeadlockError
 from pyraft.futures import ApplyFuture, IndexFuture, RaftFuture, ShutdownFuture
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.runtime.waiters import get_loop_waker
+from pyraft.runtime.waiters import get_loop_waker, new_loop_waiter
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
@@ -493,6 +493,16 @@ def test_tasks_and_wakers_are_woken_in_the_order_in_which_they_began_to_wait(ord
     f, woken = future(), []
     asyncio.run(main())
     assert woken == order
+
+
+def test_an_await_ends_if_the_future_is_resolved_just_before_the_task_registers(monkeypatch):
+    async def main():
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            return await f
+
+    f = future()
+    monkeypatch.setattr("pyraft.futures.new_loop_waiter", lambda: f.set_result(7) or new_loop_waiter())
+    assert asyncio.run(main()) == 7
 
 
 def test_a_task_may_reenter_the_loop_while_others_wait_to_be_woken():

@@ -3,6 +3,7 @@
 import enum
 import struct
 from collections import OrderedDict, namedtuple
+from decimal import Decimal
 from functools import reduce
 from hashlib import sha256
 from random import Random
@@ -11,6 +12,7 @@ import pytest
 
 from pyraft import ConfigError, Log, Replicated, Sessions, Store, VersionedFSM, command
 from pyraft._results import ResultEncoder
+from pyraft.core.apply.outcomes import scheme_of
 from pyraft.fsm import capabilities_of
 from pyraft.retry_cache.values import Encoder
 from pyraft.store import SqliteFSM, extensions
@@ -146,6 +148,15 @@ def test_an_invalid_declaration_is_refused(use):
         for bases in (base, VersionedFSM), (VersionedFSM, base):
             with pytest.raises(ConfigError, match="cannot combine VersionedFSM"):
                 use(type("Wrong", bases, methods))
+
+
+def test_the_schemes_are_pinned_because_releases_compare_them():
+    class Typed(Replicated):
+        @command
+        def add(self, number: Decimal) -> None: ...
+
+    machines = Recorder(), Store(), Typed(), Second(), Sessions(Second())
+    assert [scheme_of(capabilities_of(fsm)) for fsm in machines] == [1, 2, 3, 4, 5]
 
 
 def test_the_error_of_a_clients_command_is_compared_by_its_type():

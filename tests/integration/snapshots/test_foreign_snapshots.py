@@ -11,8 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
-from pyraft import Configuration, CorruptStoreError, Raft
-from pyraft.logstore import LMDBStore
+from pyraft import Configuration, CorruptStoreError, Log, Raft
+from pyraft.core.rules import log_checksum
+from pyraft.core.state.node_state import NodeState
+from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.recovery import recover_members
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm
@@ -173,6 +175,20 @@ def test_a_foreign_snapshot_only_warns_if_the_log_is_empty(tmp_path, caplog):
     histories.recovery_after_an_interrupted_restore(tmp_path, KvFsm)
     histories.recover(tmp_path, KvFsm, compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100))
     assert "belongs to another cluster" in caplog.text
+
+
+def test_checksums_that_omit_the_first_entry_identify_no_cluster():
+    whole, partial = (log_checksum.encode_single_checkpoint(since, 2, 2, 7 + since) for since in (0, 1))
+    assert not log_checksum.are_different_clusters(whole, partial)
+
+
+def test_the_cluster_id_is_saved_once_its_entry_is_committed():
+    store = InmemStore()
+    store.store_logs([Log(index=index, term=index) for index in (1, 2)])
+    state = NodeState("n1", store, store)
+    for index in 1, 2:
+        state.advance_commit(index)
+    assert log_checksum.origin_of(store.get(b"LogChecksum"))
 
 
 def test_the_cluster_id_is_saved_only_if_it_is_missing(tmp_path):

@@ -228,3 +228,10 @@ def test_a_failure_to_close_a_sent_snapshot_is_only_logged(tmp_path, caplog):
         cluster.network.heal()
         cluster.leader.leadership_transfer("follower").result(30)
     assert "the snapshot store failed to close a snapshot" in caplog.text
+
+
+def test_a_store_that_reports_lost_files_stops_the_server_for_good(tmp_path):
+    with Outage(tmp_path, error=StorageError) as cluster:
+        cluster.failing = "leader", "log.check_files"
+        cluster.scheduler.sleep(3)
+        assert isinstance(cluster.leader.failure, CorruptStoreError)
