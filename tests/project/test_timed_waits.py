@@ -34,6 +34,7 @@ def test_only_known_files_create_a_simple_queue():
         path.relative_to(PROJECT).as_posix()
         for folder in ("pyraft", "examples", "benchmarks", "tools", "tests")
         for path in (PROJECT / folder).rglob("*.py")
+        if not path.is_relative_to(PROJECT / "benchmarks/results")  # It can hold copies of other commits.
         if b"SimpleQueue" in (source := path.read_bytes()) and calls(source, "SimpleQueue")
     }
     assert found == UNTIMED_USERS
