@@ -124,8 +124,7 @@ class CancelOnLoss:
     ``TaskGroup`` whose child fails can leave it raised permanently. So the guard also marks its own cancellation.
     """
 
-    def __init__(self, is_released: Callable[[], bool] = lambda: False) -> None:
-        """Guard the current task. An end for which ``is_released`` returns True is not a loss."""
+    def __init__(self) -> None:
         import asyncio
 
         task = asyncio.current_task()
@@ -134,7 +133,6 @@ class CancelOnLoss:
         self._loop = asyncio.get_running_loop()
         self._cancelling = self._cancelling_at_loss = task.cancelling()
         self._message = f"the lock or leadership was lost (guard {id(self):#x})"
-        self._is_released = is_released
         self._has_begun = False
         self._has_cancelled = False
         self._is_disarmed = False
@@ -161,7 +159,7 @@ class CancelOnLoss:
                 yield
 
     def _begin_cancel(self) -> None:
-        if self._has_begun or self._is_released():
+        if self._has_begun:  # A loss may be reported twice.
             return
         self._has_begun = True
         self._cancelling_at_loss = self.task.cancelling()

@@ -249,8 +249,7 @@ def test_a_loss_that_is_reported_twice_cancels_once():
 @pytest.mark.parametrize("run", [lambda work: work, asyncio.create_task], ids=["inline", "own task"])
 @pytest.mark.parametrize("miscounts", [False, True])
 @pytest.mark.parametrize("moment", ["during the wait", "before the wait", "with another future"])
-@pytest.mark.parametrize("kind", ["leadership", "lock"])
-def test_the_cleanup_after_a_wait_for_the_loss_runs_to_its_end(server, kind, moment, miscounts, run):
+def test_the_cleanup_after_a_wait_for_a_lost_leadership_runs_to_its_end(server, moment, miscounts, run):
     async def work(lost, lose):
         other = client._context.new_future("other")
         waiter = asyncio.ensure_future(other)
@@ -266,21 +265,89 @@ def test_the_cleanup_after_a_wait_for_the_loss_runs_to_its_end(server, kind, mom
             waiter.cancel()
 
     async def main():
-        if kind == "leadership":
-            async with Leadership(1, client._context.new_future("leadership")) as leadership:
-                await run(work(leadership.lost, lambda: leadership.lost.set_result(None)))
-            assert not leadership.lost._guards
-        else:
-            with pytest.raises(LockLostError):
-                async with client.lock(f"{moment} {miscounts}") as hold:
-                    await run(work(hold.lost, hold.lose))
-            assert not hold.lost._guards
+        async with Leadership(1, client._context.new_future("leadership")) as leadership:
+            await run(work(leadership.lost, lambda: leadership.lost.set_result(None)))
+        assert not leadership.lost._guards
         await turns(3)
 
     events = []
     with server.client(timeout=WAIT_TIMEOUT) as client:
         asyncio.run(main())
     assert events == ["cleaned up"]
+
+
+async def next_statement(lost, events):
+    await lost
+    events.append("stopped")
+
+
+async def plain_finally(lost, events):
+    try:
+        await lost
+    finally:
+        events.append("stopped")
+
+
+async def awaiting_finally(lost, events):
+    try:
+        await lost
+    finally:
+        events.append("stopping")
+        await turns(5)
+        events.append("stopped")
+
+
+async def except_clause(lost, events):
+    try:
+        await lost
+    except asyncio.CancelledError:
+        events.append("stopped")
+        raise
+
+
+async def pausing_loop(lost, events):
+    for _ in range(3):
+        await lost
+        events.append("step")
+        await turns(1)
+
+
+@pytest.mark.parametrize("run", [lambda work: work, asyncio.create_task], ids=["inline", "own task"])
+@pytest.mark.parametrize("kind", ["leadership", "lock", "semaphore"])
+@pytest.mark.parametrize(
+    ("style", "with_lock", "with_leadership"),
+    [
+        (next_statement, ["stopped"], []),
+        (plain_finally, ["stopped"], ["stopped"]),
+        (awaiting_finally, ["stopping"], ["stopping", "stopped"]),
+        (except_clause, [], ["stopped"]),
+        (pausing_loop, ["step"], []),
+    ],
+)
+def test_each_style_of_stopping_keeps_its_released_behavior(
+    server, style, with_lock, with_leadership, kind, run
+):
+    async def work(held):
+        lose = (lambda: held.lost.set_result(None)) if kind == "leadership" else held.lose
+        asyncio.get_running_loop().call_soon(lose)
+        await style(held.lost, events)
+
+    async def main(block):
+        try:
+            async with block as held:
+                await run(work(held))
+        finally:
+            await turns(5)
+            events.append("around the block")
+
+    events = []
+    with server.client(timeout=WAIT_TIMEOUT) as client:
+        if kind == "leadership":
+            asyncio.run(main(Leadership(1, client._context.new_future("leadership"))))
+        else:
+            with pytest.raises(LockLostError):
+                asyncio.run(main(client.lock(kind, slots=1 + (kind == "semaphore"))))
+    assert events == [*(with_leadership if kind == "leadership" else with_lock), "around the block"]
 
 
 def test_a_waiter_on_another_loop_does_not_cancel_from_its_thread(server):
