@@ -8,6 +8,7 @@ pyraft itself is installed with its server and the test tools, so that other pro
 Otherwise pyraft and all development dependencies are installed.
 
 The directory must be new, empty, a usable environment, or an environment that this script created.
+If the variable ``INSTALL_WITH_UV`` holds the path of uv, that program replaces venv and pip.
 
 Concurrent runs on the same directory are serialized with a file lock.
 An interrupted run leaves no stamp file, so the next run repeats the work. This script uses only the standard
@@ -17,6 +18,7 @@ library.
 from __future__ import annotations
 
 import fcntl
+import os
 import re
 import shutil
 import subprocess
@@ -27,6 +29,7 @@ from pathlib import Path
 PROJECT = Path(__file__).resolve().parent.parent
 INPUTS = [PROJECT / "setup.cfg", PROJECT / "pyproject.toml", *Path(__file__).parent.glob("make_env.*")]
 STAMPS = {"demo": ".runs", "everything": ".installed", "lowest": ".lowest", "integrations": ".integrations"}
+UV = os.environ.get("INSTALL_WITH_UV")
 MARKER = ".created-by-pyraft"
 """Marks a directory that was new or empty. A stamp does not prove that, because a user's environment gets one too."""
 VENV_CONTENTS = ("bin", "include", "lib", "lib64", "pyvenv.cfg")
@@ -54,7 +57,10 @@ def main(venv: Path, stage: str = "everything") -> None:
             version = ".".join(map(str, sys.version_info[:3]))
             log(f"creating {venv} with Python {version} ({sys.executable})")
             remove_broken_parts(venv)
-            subprocess.run([sys.executable, "-m", "venv", str(venv)], check=True)
+            create = [sys.executable, "-m", "venv"]
+            if UV:
+                create = [UV, "venv", "-q", "--seed", "--allow-existing", "--python", sys.executable]
+            subprocess.run([*create, str(venv)], check=True)
         tools = [name for name in declared("options.extras_require", "dev") if name.startswith(TEST_TOOLS)]
         if stage == "demo":
             log("installing the runtime dependencies")
@@ -95,6 +101,8 @@ def install(python: Path, requirements: list[str]) -> None:
     """Run ``pip install`` with brief progress messages, and show pip's full output if it fails."""
     options = ["--disable-pip-version-check", "--progress-bar=off"]
     command = [str(python), "-u", "-m", "pip", "install", *options, *requirements]
+    if UV:
+        command = [UV, "pip", "install", "--python", str(python), *requirements]
     pip = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     output = []
     assert pip.stdout is not None

@@ -59,7 +59,7 @@ jobs:
       - name: Run .ci/run
         run: |
           set -o pipefail
-          .ci/run ${{ matrix.stage }} 2>&1 | tee "$RUNNER_TEMP/ci.log"
+          .ci/run --full ${{ matrix.stage }} 2>&1 | tee "$RUNNER_TEMP/ci.log"
       - name: Fail if .ci/run had to leave anything out
         run: if grep '^NOT tested' "$RUNNER_TEMP/ci.log"; then exit 1; fi
       - name: Keep failed seeds and disks

@@ -78,9 +78,20 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
     assert re.findall(r"^(\S+) +\d+ s  ", done.stdout, re.MULTILINE) == stages
     assert done.stdout.endswith("CPUs\n1 passed in 0.1s\n")
     assert re.search(r"^slow .* Python 3\.98\.1: 1 passed", done.stdout, re.MULTILINE)
-    assert len(whole) == len(stages)
+    assert len(whole) == len(stages) + 1  # The slow stage uses two interpreters.
     assert [stage for stage in stages if run(project, stage).returncode] == []
     assert sorted(targets()) == sorted(whole)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_only_a_full_run_has_every_combination(project, is_full):
+    assert run(project, *["--full"] * is_full).returncode == 0
+    calls = (project / "calls").read_text()
+
+    quick = re.findall(r"^make test .*", calls, re.MULTILINE)
+    assert ["--ignore" in call for call in quick] == [False, not is_full, False]
+    assert ("not version_dependent" in calls) == ("make test-newest ARGS" in calls) != is_full
+    assert ".ci/run --full " in (PROJECT / ".github/workflows/ci.yml").read_text()
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -93,6 +104,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
         ("python * kubernetes-validate", "slow"),
         ("python * uwsgi", "slow"),
         ("make test-slow *", "slow"),
+        ("make test-newest ARGS*", "slow"),
         ("make simulate*", "simulator"),
         ("make power-loss *", "power-loss"),
         ("make test-lowest *", "lowest"),

@@ -37,3 +37,9 @@ def test_the_parts_divide_the_tests(tmp_path):
     assert collect("--part=quick") == quick
     assert collect("--part=slow") == collect() - quick
     assert len(collect("--part=quick", "tests/other")) == 2
+
+    with (tmp_path / "tests/other/test_b.py").open("a") as file:
+        file.write("pytestmark = pytest.mark.version_dependent\n")
+    assert collect("--part=slow", "-m", "version_dependent", "-W", "ignore") == collect(
+        "tests/other", "-W", "ignore"
+    )

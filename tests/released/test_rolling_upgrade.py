@@ -17,7 +17,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.pacing import Pace
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
-from tests.support.releases import code_of, releases_since
+from tests.support.releases import code_of, live_releases_since
 from tests.support.serve_processes import Process, is_ready
 
 
@@ -52,7 +52,7 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["589908f", *releases_since("f95b1a6c")])
+@pytest.mark.parametrize("release", ["589908f", *live_releases_since("f95b1a6c")])
 def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
     """Each client command is applied exactly once, whichever version the leader runs."""
     old, ports = code_of(release), free_ports(6)
@@ -90,7 +90,7 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["replicated", "bookings"])
-@pytest.mark.parametrize("release", releases_since("f52ef072"))
+@pytest.mark.parametrize("release", live_releases_since("f52ef072"))
 def test_members_with_a_manifest_stay_equal_and_healthy_during_an_upgrade(tmp_path, capsys, release, kind):
     application, ports = APPLICATIONS[kind], free_ports(6)
     old = f"{code_of(release)}{os.pathsep}{PROJECT}"  # The project supplies only the application.

@@ -22,12 +22,26 @@ from tests.support.project import PROJECT
 STABLE_LEASE_OPTION = f"--set=leader_lease_timeout={STABLE_TIMEOUT}"
 """An addition to the stable timers for early releases, whose leaders step down after this much silence."""
 
+FIRST_OF_THEIR_FORMAT = ("f95b1a6c", "25136759", "f52ef072", "ca04cdff", "4ede6e94", "8dc98df5")
+"""The releases that added a cluster version or a server's format. The tutorial's tests cover 0.8's ``RetryCache``."""
+
 
 def releases_since(commit):
     """Return ``commit`` and the commits of all later releases, from the headings of the changelog."""
     changelog = (PROJECT / "CHANGELOG.md").read_text(encoding="utf-8")
     oldest_first = re.findall(r"^## .* - `(\w+)`$", changelog, re.MULTILINE)[::-1]
     return oldest_first[oldest_first.index(commit) :]
+
+
+def live_releases_since(commit):
+    """Return the releases from which a running cluster is upgraded. Recorded data is always tested for all.
+
+    With the variable ``FEWER_UPGRADES``, these are the previous release and those in ``FIRST_OF_THEIR_FORMAT``.
+    """
+    releases = releases_since(commit)
+    if not os.environ.get("FEWER_UPGRADES"):
+        return releases
+    return [each for each in releases if each in (*FIRST_OF_THEIR_FORMAT, releases[-1])]
 
 
 @functools.cache

@@ -11,7 +11,7 @@ import signal
 import ssl
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import chdir, closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 import pytest
@@ -20,6 +20,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.markdown import blocks_of
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
+from tests.support.serve_processes import run_cli
 
 EXAMPLE = PROJECT / "examples" / "reservations"
 NAMES = ("n1", "n2", "n3")
@@ -166,8 +167,13 @@ class Service:
         assert self.operate(name, "/raft/v1/snapshot", "")[0] == 200
 
     def check_healthy(self):
-        check = "pyraft status --strict >&2 && pyraft verify || true"
-        eventually(lambda: "3 of 3 members have equal states" in self.run(check), "the cluster is healthy")
+        def is_healthy():
+            with chdir(self.home):
+                if run_cli(["status", "--strict"], self.env)[0]:
+                    return False
+                return "3 of 3 members have equal states" in run_cli(["verify"], self.env)[1]
+
+        eventually(is_healthy, "the cluster is healthy", pause=0.2)
 
     def close(self):
         for name in self.processes:

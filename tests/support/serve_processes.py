@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import io
+import os
 import signal
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from http.client import HTTPException
+from unittest.mock import patch
 
 import pytest
 
+from pyraft.cli import main
 from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
@@ -65,8 +69,24 @@ class Process:
         self.process.send_signal(signal.SIGCONT)
 
 
-def pyraft(*arguments, servers=(), code=0, text=None):
-    """Run the CLI, check its exit code, and return its standard output."""
+def run_cli(arguments, variables):
+    """Run the CLI in this process, which saves starting an interpreter, and return its exit code and output."""
+    output = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)
+    with patch.dict(os.environ, variables), redirect_stdout(output):
+        code = main(list(map(str, arguments)))
+    return code, output.buffer.getvalue().decode()
+
+
+def pyraft(*arguments, servers=(), code=0):
+    """Run the CLI in this process, check its exit code, and return its standard output."""
+    addresses = ",".join(server.clients for server in servers) or "127.0.0.1:1"
+    actual, output = run_cli(arguments, {"PYRAFT_SERVERS": addresses})
+    assert code in (None, actual), f"{arguments}: {actual}\n{output}"
+    return output
+
+
+def pyraft_process(*arguments, servers=(), code=0, text=None):
+    """Like ``pyraft``, but in a process of its own, with ``text`` as its input."""
     done = subprocess.run(
         [sys.executable, "-m", "pyraft", *arguments],
         input=text,

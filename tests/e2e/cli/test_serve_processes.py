@@ -13,7 +13,8 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.support.project import environment
-from tests.support.serve_processes import Writer, is_ready, pyraft
+from tests.support.serve_processes import Writer, is_ready
+from tests.support.serve_processes import pyraft_process as pyraft
 
 
 @pytest.mark.slow

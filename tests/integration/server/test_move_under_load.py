@@ -14,7 +14,7 @@ from tests.support import moving_member
 from tests.support.clusters import eventually
 from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
-from tests.support.releases import code_of, releases_since
+from tests.support.releases import code_of, live_releases_since, releases_since
 
 pytestmark = pytest.mark.slow
 IDS = ["n1", "n2", "n3"]
@@ -110,7 +110,7 @@ def test_a_move_under_load_applies_each_write_once_and_in_order(members):
         assert members.ask(id, "diverged") == []
 
 
-@pytest.mark.parametrize("release", releases_since("25136759"))
+@pytest.mark.parametrize("release", live_releases_since("25136759"))
 def test_a_released_member_is_compared_and_blocks_only_while_it_lacks_sessions(members, release):
     members.start("n1", "server")
     members.start("n2", "server", code_of(release))
