@@ -21,7 +21,9 @@ _MARKER, _NAN, _LONG_STR, _LONG_BYTES, _LARGE_INT, _PAIRS = range(6)  # MessageP
 _MAX_DEPTH = 64  # A RecursionError would depend on the interpreter.
 _MAX_VALUES = 1_000_000  # Shared parts count each time, so a small result could otherwise take forever.
 _MAX_LENGTH = 64  # Longer strings are hashed, which bounds the memory.
-_PIECE_BYTES = 2047  # For more, hashlib releases the GIL, which is slow to reacquire.
+# For more, hashlib releases the GIL, which is slow to reacquire. Each full piece counts toward _MAX_VALUES, so
+# this size is part of the format and must not be tuned.
+_PIECE_BYTES = 2047
 
 
 class ResultEncoder:
@@ -38,6 +40,7 @@ class ResultEncoder:
         self._extension = msgpack.ExtType
         self._name = name
         self._has_warned = False
+        self._omitted: str | None = None
         self._remaining = 0
 
     def __call__(self, log: Log, result: object) -> bytes:
@@ -49,6 +52,12 @@ class ResultEncoder:
             return self._pack(self._skip(f"more than {_MAX_VALUES:,} values"))
         except Exception as error:
             return self._pack(self._skip(f"a value that cannot be read ({error!r})"))
+
+    def find_omitted(self, log: Log, result: object) -> str | None:
+        """Describe the first part of ``result`` that is not compared, if any. This turns the warning off."""
+        self._has_warned, self._omitted = True, None
+        self(log, result)
+        return self._omitted
 
     def _normalize(self, value: Any, parents: tuple[int, ...]) -> Any:
         """Return a copy of ``value`` that packs to the same bytes as the copy of any equal value."""
@@ -108,6 +117,7 @@ class ResultEncoder:
             raise OverflowError
 
     def _skip(self, part: str) -> Any:
+        self._omitted = self._omitted or part
         if not self._has_warned:
             self._has_warned = True
             with suppress(Exception):  # The application's log filter must not change an outcome.

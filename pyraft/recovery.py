@@ -50,7 +50,7 @@ from .log import Log, LogType
 from .logstore._custom import allow_empty_log
 from .logstore.base import LogStore, StableStore, check_stores_available
 from .runtime.fs import check_directory_path, disk_errors
-from .runtime.threads import Runtime, ThreadRuntime
+from .runtime.threads import Runtime, ThreadRuntime, new_thread_context
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .snapshots.file_store import FileSnapshotStore
 from .transport.base import Transport, check_newcomers
@@ -183,10 +183,15 @@ def _recover_with_snapshot(
     log = NodeLog(
         log_store, position, b"" if restored is None else restored.lineage, load_checksums(stable_store)
     )
-    log.check_may_discard()
+    log.check_may_discard(
+        ". If you have already corrected it after a start on the wrong store, call "
+        "pyraft.recovery.recover_members(server_id, log_store, stable_store, snapshot_store, configuration), "
+        "which keeps the log. If the cluster still has a quorum, one start and stop also ends this refusal"
+    )
     is_understood = _check_entries(fsm, log, position.index + 1)
     directory = _data_directory(log_store, snapshot_store)
-    is_understood &= _apply_all(runtime, config, fsm, log, restored, directory)
+    context = new_thread_context()
+    is_understood &= context.run(_apply_all, runtime, config, fsm, log, restored, directory)
     if not is_understood:
         recover_members(
             config.local_id, log_store, stable_store, snapshot_store, configuration, runtime=runtime
@@ -200,7 +205,7 @@ def _recover_with_snapshot(
     hard_state = replace(hard_state, term=_unused_term(hard_state, log.last, config.local_id), voted_for=None)
     _save_hard_state(stable_store, hard_state)
     try:
-        state = fsm.snapshot()
+        state = context.run(fsm.snapshot)
     except Exception as error:
         raise SnapshotFailedError(
             f"FSM.snapshot failed at the end of the log with {error!r}. Fix the state machine and recover "
@@ -211,7 +216,8 @@ def _recover_with_snapshot(
             f"FSM.snapshot must return bytes or an FSMSnapshot, got {type(state).__name__}"
         )
     captured = CapturedState(state, log.last.index, log.last.term, configuration, log.last.index)
-    meta = write_snapshot(snapshot_store, captured, transport, log.checksum.encode_prefix(log.last))
+    lineage = log.checksum.encode_prefix(log.last)
+    meta = new_thread_context().run(write_snapshot, snapshot_store, captured, transport, lineage)
     _check_newest(snapshot_store, meta)
     # No leader remains that could help this server reach its catch-up target.
     if hard_state.catch_up is not None:

@@ -731,6 +731,12 @@ def _add_offline(commands: Any) -> None:
         metavar="NAME",
         help="with --fsm, accept the differences that the report lists under this name (repeatable)",
     )
+    check.add_argument(
+        "--min-compared",
+        type=_revision,
+        metavar="N",
+        help="with --fsm, exit with 1 unless the whole outcome of at least N commands was compared",
+    )
     for command in (log, check):
         command.add_argument("--json", action="store_true", help="print JSON")
     recover = add(

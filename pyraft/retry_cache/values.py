@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import Any
 
 import msgpack
@@ -12,6 +13,9 @@ _MAX_DEPTH = 64  # A RecursionError would depend on the interpreter.
 _NAN = bytes.fromhex("cb7ff8000000000000")  # The sign of a computed NaN depends on the processor.
 _LARGE_INT = 0  # a MessagePack extension type
 _SCALARS = (str, bytes, int, float, type(None))
+
+rejections: ContextVar[list[str]] = ContextVar("pyraft-rejections")
+"""Receives the reason for each rejected value during ``check_fsm``, even if the application catches the error."""
 
 
 class Encoder:
@@ -27,7 +31,11 @@ class Encoder:
         self._data = bytearray()
 
     def encode(self, value: object) -> bytes:
-        self._add(value, 0)
+        try:
+            self._add(value, 0)
+        except (TypeError, ValueError) as error:
+            rejections.get([]).append(str(error))
+            raise
         return bytes(self._data)
 
     def _add(self, value: object, depth: int) -> None:

@@ -10,6 +10,7 @@ Failure messages quote that docstring.
 from __future__ import annotations
 
 import io
+import logging
 import sys
 import warnings
 from collections.abc import Callable, Iterable
@@ -20,6 +21,7 @@ from typing import Any, BinaryIO, cast
 from ..errors import ConfigError
 from ..fsm import FSM, FSMSnapshot, capabilities_of, capture_digest, check_versioned, disk_state, has_digest
 from ..log import Log
+from ..retry_cache.values import rejections
 from .conformance.common import NotImportableError, _ContractViolation, short
 from .conformance.fsm import (
     _DIGEST_LABEL,
@@ -44,6 +46,8 @@ from .conformance.fsm import (
 from .conformance.on_disk import ON_DISK_CONTRACTS, apply_does_not_commit, metadata_is_atomic_with_state
 from .conformance.report import Report
 
+_log = logging.getLogger(__name__)
+
 
 def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     """Check that a state machine is deterministic and that its snapshots and restores are correct.
@@ -58,6 +62,9 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     If the factory is importable (a top-level class or function in a module other than ``__main__``), it is
     also run in subprocesses with a different hash seed, clock and time zone. Only those runs reliably detect
     a dependence on ``datetime.now()`` or on the iteration order of a set of strings.
+
+    A warning is logged if a ``VersionedFSM`` returns a result that members cannot compare, or if a ``RetryCache``
+    rejects a request or a result.
 
     Args:
         factory: A callable that returns a new, empty state machine on each call, typically its class.
@@ -88,6 +95,27 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
         if capabilities.needs_commit_before is None or contract not in uncommitted:
             report.check(contract, run)
     report.raise_failures()
+    run(_warn_of_unsupported_values)
+
+
+def _warn_of_unsupported_values(fixture: _FsmFixture) -> None:
+    """Log the warnings. ``warnings.warn`` would fail a test that runs with ``-W error``."""
+    fsm, rejected = fixture.make(), list[str]()
+    capabilities, token = capabilities_of(fsm), rejections.set(rejected)
+    try:
+        for log in fixture.logs():
+            verb, result = _apply(fsm, log)
+            if verb == "returned" and capabilities.code_version and capabilities.encode_result:
+                capabilities.encode_result(log, result)  # This logs the same warning as in a server.
+    finally:
+        rejections.reset(token)
+    for reason in dict.fromkeys(rejected):
+        _log.warning(
+            "the RetryCache of %s rejected a value: %s. If that value is a result, its command fails after it "
+            "has taken effect",
+            type(fsm).__name__,
+            reason,
+        )
 
 
 # Argument validation

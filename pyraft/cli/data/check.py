@@ -19,7 +19,7 @@ from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...store.domain.fit import Difference, Severity
 from ..backup import _describe, _verify_file, check_file
 from ..entries import format_members
-from ..exit_codes import CORRUPT, SUCCESS, USAGE, ExitError
+from ..exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
 from ..offline import (
     StoppedServer,
     check_disk_state,
@@ -31,6 +31,7 @@ from ..offline import (
 from ..output import print_json, print_out, printable
 from ..serve import create_fsm
 from .code_check import CodeReport, check_code, check_code_on_backup, diverted_warnings
+from .replay import count_commands
 from .stores import given_flags, open_for_reading, open_snapshots
 from .views import SnapshotView, StoreView
 
@@ -47,6 +48,8 @@ def check(options: Namespace) -> int:
     """Verify a data directory or a backup file. Exit with 5 if it is corrupt or does not fit ``--fsm``."""
     if options.fsm is None and (options.strict or options.accept):
         raise ExitError(USAGE, "--strict and --accept apply to a state machine. Name it with --fsm")
+    if options.fsm is None and options.min_compared is not None:
+        raise ExitError(USAGE, "--min-compared applies to a state machine. Name it with --fsm")
     with redirect_stdout(sys.stderr):  # Whatever the application prints must not mix with the report.
         fsm = None if options.fsm is None else create_fsm(options.fsm)
     if os.path.isfile(options.directory):
@@ -107,6 +110,7 @@ def _report_code(options: Namespace, test: Callable[[], CodeReport], fields: dic
                 "checked": report.checked,
                 "difference": failures[0] if failures else None,
                 "replayed_commands": report.replayed_commands,
+                "compared_commands": report.compared_commands,
                 "findings": [verdict._asdict() for verdict in verdicts],
                 "unused_accepts": unused,
             }
@@ -117,6 +121,13 @@ def _report_code(options: Namespace, test: Callable[[], CodeReport], fields: dic
         ]
         for line in [*report.checked, *map(_describe_verdict, verdicts), *notes]:
             print_out(printable(f"{options.fsm}: {line}"))
+    if not failures and report.compared_commands < (options.min_compared or 0):
+        raise ExitError(
+            NEGATIVE,
+            f"the whole outcome of {count_commands(report.compared_commands)} was compared, but --min-compared is "
+            f"{options.min_compared}. Check a member that has more commands after its last snapshot. Your own "
+            "state machine must be a VersionedFSM that returns plain values",
+        )
     return CORRUPT if failures else SUCCESS
 
 

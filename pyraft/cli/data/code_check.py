@@ -7,7 +7,7 @@ import logging
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,17 +18,15 @@ from ...core.apply.replay import RecordFile
 from ...core.snapshot.disk_startup import check_not_on_disk, open_disk_state
 from ...core.snapshot.startup import _restore, restore_newest, snapshot_position
 from ...core.state.node_log import NodeLog
-from ...errors import ConfigError, FSMFailedError, RaftError
-from ...fsm import FSM, UpdateNeededError, VersionedFSM, capabilities_of, disk_state
-from ...log import Log, LogType
+from ...errors import RaftError
+from ...fsm import FSM, VersionedFSM, capabilities_of, disk_state
 from ...recovery import STATE_FOLDER, open_log
 from ...runtime import ThreadRuntime
+from ...runtime.threads import new_thread_context
 from ...snapshots.backup_file import read_backup
 from ...store import Sessions, dispatch
 from ...store.domain.fit import Difference, Severity
 from ...store.domain.machine import all_versions, holder_of, is_machine, manifest_of
-from ...store.extensions import MARK, Do, read_extension
-from ...store.formats.log_fit import KIND_FILE
 from ...store.formats.session_snapshot import has_table
 from ...store.versions import MANIFESTS
 from ..entries import describe_entry
@@ -40,6 +38,7 @@ from ..offline import (
 )
 from ..output import printable
 from .portability import python_dependent_idioms
+from .replay import Replay, cause_of, count_commands, has_sessions
 
 _REPEATING_LOGGERS = ("pyraft.store.domain.machine", "pyraft.core.apply.replay")
 """The loggers whose messages are also in the report."""
@@ -54,12 +53,14 @@ class CodeReport:
         failures: The steps that it has failed, and the data that it hides. The user cannot accept these.
         differences: The other ways in which it does not fit the state, with which a server would run.
         replayed_commands: The number of the state machine's own commands among the replayed entries.
+        compared_commands: The number of those whose whole outcome was compared with the original run.
     """
 
     checked: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     differences: list[Difference] = field(default_factory=list)
     replayed_commands: int = 0
+    compared_commands: int = 0
 
     @property
     def difference(self) -> str | None:
@@ -88,7 +89,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         ExitError: A state on disk cannot be copied.
     """
     report = CodeReport()
-    if not isinstance(fsm, Sessions) and _has_sessions(state):
+    if not isinstance(fsm, Sessions) and has_sessions(state):
         fsm = Sessions(fsm, store=True)  # The store has no effect unless the data enables it.
     with diverted_warnings(*_REPEATING_LOGGERS), ExitStack() as opened:
         try:
@@ -101,14 +102,15 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
             report.checked.append(f"{action} at entry {runner.applied.index}")
         loaded = dispatch.differences(fsm)
         versions = dispatch.class_versions(fsm) if loaded else None
-        _replay(state, runner, report)
+        context = new_thread_context()
+        context.run(_replay, state, runner, report)
         # The log may settle a difference, as with a newer manifest. A migration only ends the comparison.
         has_migrated = versions is not None and versions != dispatch.class_versions(fsm)
         report.add(loaded if has_migrated else [])
         report.add(dispatch.differences(fsm))
         if strict and runner.applied.index >= state.end.index:
             _report_coverage(fsm, report)
-            _try_migration(fsm, report)
+            context.run(_try_migration, fsm, report)
     return report
 
 
@@ -144,7 +146,7 @@ def check_code_on_backup(path: str, fsm: FSM) -> CodeReport:
         )
         report.add(dispatch.differences(fsm))
         _report_coverage(fsm, report)
-        _try_migration(fsm, report)
+        new_thread_context().run(_try_migration, fsm, report)
     return report
 
 
@@ -167,7 +169,7 @@ def diverted_warnings(*loggers: str) -> Iterator[list[str]]:
 
 
 def _not_loaded(fsm: FSM, action: str, error: Exception) -> CodeReport:
-    report = CodeReport(failures=[f"cannot {action}: {_cause(error)}"])
+    report = CodeReport(failures=[f"cannot {action}: {cause_of(error)}"])
     report.add(dispatch.differences(fsm))
     return report
 
@@ -212,19 +214,8 @@ def _try_migration(fsm: FSM, report: CodeReport) -> None:
             report.checked.append(f"migrated a copy from class version {current} to {latest}")
         except Exception as error:
             report.failures.append(
-                f"cannot migrate from class version {current} to {latest}: {_cause(error)}"
+                f"cannot migrate from class version {current} to {latest}: {cause_of(error)}"
             )
-
-
-def _has_sessions(state: StoppedServer) -> bool:
-    """Return whether the state machine ran inside ``Sessions``, as it does in a ``Server``."""
-    if Path(str(state.store.directory), KIND_FILE).exists():
-        return True
-    if state.newest is not None:
-        with state.snapshots.open(state.newest.id)[1] as source:
-            if has_table(source):
-                return True
-    return any(entry.extensions.startswith(MARK) for entry in read_entries(state.store, 1, None))
 
 
 def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool) -> FsmRunner:
@@ -271,17 +262,14 @@ def _cannot_copy(source: Path, error: OSError) -> ExitError:
 def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None:
     """Apply the rest of the log, including the entries that the server did not know to be committed."""
     first, last, reported = runner.applied.index + 1, state.end.index, runner.replay.changed
-    for entry in read_entries(state.store, first, last):
-        try:
-            runner.apply_up_to(entry.index)  # A batch would hide the entry at which a state on disk fails.
-        except RaftError as error:
-            report.failures.append(f"stops at entry {entry.index} ({describe_entry(entry)}): {_cause(error)}")
-            break
-        report.replayed_commands += _is_own_command(entry)
-    report.checked.append(
-        f"replayed {report.replayed_commands} command{'s' * (report.replayed_commands != 1)}"
-    )
-    compared = min(runner.replay.end, runner.applied.index)
+    replay = Replay(runner)
+    replay.apply(read_entries(state.store, first, last))
+    if replay.failure is not None:
+        report.failures.append(replay.failure)
+    report.replayed_commands, report.compared_commands = replay.commands, replay.compared
+    report.checked.append(f"replayed {count_commands(replay.commands)}")
+    if runner.capabilities.code_version is not None:
+        report.checked.append(replay.describe_count())
     runner.replay.skip_to(
         last
     )  # If the replay has stopped, this publishes the differences before that entry.
@@ -294,40 +282,31 @@ def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None
         report.failures.insert(
             0, f"replays differently: entry {changed[0]} ({name}) had another outcome in the original run"
         )
-    if report.failures:
-        return
-    if first <= compared:
-        report.checked.append(
-            f"replayed entries {first} to {compared} with {_describe_comparison(runner.capabilities.fsm)}"
-        )
-    if (rest := max(first, compared + 1)) <= last:
-        report.checked.append(
-            f"replayed entries {rest} to {last}, which could not be compared: there is no record of their outcomes"
-        )
+    if not report.failures:
+        report.checked += _describe_ranges(replay, runner.capabilities.fsm, first, last)
 
 
-def _describe_comparison(fsm: FSM) -> str:
+def _describe_ranges(replay: Replay, fsm: FSM, first: int, last: int) -> Iterator[str]:
+    unrecorded = (
+        "replayed entries {} to {}, which could not be compared: there is no record of their outcomes"
+    )
+    for start, end in replay.ranges:
+        if first < start:
+            yield unrecorded.format(first, start - 1)
+        yield f"replayed entries {start} to {end} with {_describe_comparison(replay, fsm)}"
+        first = end + 1
+    if first <= last:
+        yield unrecorded.format(first, last)
+
+
+def _describe_comparison(replay: Replay, fsm: FSM) -> str:
     """Say what a replay has compared. pyraft cannot encode the results of an arbitrary state machine."""
     if capabilities_of(dispatch._unwrap(fsm)).encode_result is not None:
-        return "the same outcomes as the original run"
+        if replay.omitted is not None:
+            return "no difference in the parts that could be compared"
+        return "the same outcomes as the original run" if replay.compared else "no command to compare"
     omitted = "The results of Raft.apply" if isinstance(fsm, Sessions) else "Results"
     return (
         f"the same types of exceptions as the original run. {omitted} and the state were not compared; see "
         "docs/how-to/write-a-state-machine.md#what-members-compare"
     )
-
-
-def _is_own_command(entry: Log) -> bool:
-    """Return whether ``entry`` is for the state machine, rather than for its sessions or the store beside it."""
-    with suppress(ConfigError):
-        if entry.type is LogType.COMMAND:
-            return not entry.extensions.startswith(MARK) or type(read_extension(entry)) is Do
-    return False
-
-
-def _cause(error: Exception) -> str:
-    """Describe the application's exception, without the advice for a running server that wraps it."""
-    cause = error.__cause__ if isinstance(error, FSMFailedError) and error.__cause__ else error
-    if isinstance(cause, KeyboardInterrupt):
-        raise cause
-    return str(cause) if isinstance(cause, UpdateNeededError) else f"{type(cause).__name__}: {cause}"

@@ -75,6 +75,7 @@ class ReplayCheck:
     Attributes:
         changed: The first and the last entry that a replay has applied with another outcome, or None.
         end: The index up to which the replay is compared.
+        compared: The last index that has been compared so far, or 0.
     """
 
     def __init__(
@@ -89,7 +90,7 @@ class ReplayCheck:
     ) -> None:
         """Load the record for a replay that starts with the empty ``history``. Without a file, do nothing."""
         self.changed: tuple[int, int] | None = None
-        self.end = self._end_id = 0
+        self.end = self._end_id = self.compared = 0
         self._server_id = server_id
         self._log = log
         self._file = file
@@ -147,12 +148,15 @@ class ReplayCheck:
         repair = (
             f"Restart with the previous code before the log reaches {KEPT_LOG_BYTES >> 20} MiB to repair it"
             if self._is_repairable()
-            else "The previous code can no longer repair it, because a later state was saved. Restore a backup"
+            else "The previous code can no longer repair it, because a later state was saved. If the other "
+            "members report nothing and have a quorum, replace this member's directory. A restore loses later "
+            "writes, so restore a backup only if no member has the right state"
         )
         return (
             f"the replay of log {where} had other results or exceptions than the original run, so the state "
-            f"may contradict what clients were told. {repair}, or keep it with `pyraft verify --accept-replay` "
-            "or Raft.accept_replay(); see docs/operations/repair-a-diverged-member.md",
+            f"may contradict what clients were told. {repair}. To keep this state instead, use `pyraft verify "
+            "--accept-replay` or Raft.accept_replay(), and then compare the members with `pyraft verify`; see "
+            "docs/operations/repair-a-diverged-member.md",
         )
 
     def applied(self, history: OutcomeHistory, logs: Sequence[Log], last: Log) -> None:
@@ -164,8 +168,7 @@ class ReplayCheck:
                 continue
             if self.changed and max(frame.first, history.start + 1) <= self.changed[0] <= frame.last:
                 self._is_rechecked = True
-            if differing := history.differences(frame.first - 1, frame.last, frame.sums):
-                self._found = (self._found or differing)[0], differing[-1]
+            self._compare(history, frame, frame.last)
             self._recorded, self._next = frame.last, next(self._frames, None)
             if self._next is None:
                 self._conclude(is_repaired=self._is_rechecked)
@@ -175,6 +178,15 @@ class ReplayCheck:
                 self._append(_encode_outcomes(history, self._recorded, last), last.index)
             except (OSError, StorageError) as error:
                 self._stop_writing(error)
+
+    def _compare(self, history: OutcomeHistory, frame: _Frame, last: int) -> None:
+        self.compared = last
+        if differing := history.differences(frame.first - 1, last, frame.sums):
+            self._found = (self._found or differing)[0], differing[-1]
+
+    def has_frame_for(self, index: int) -> bool:
+        """Return whether the record covers ``index``, which must be that of the next entry to apply."""
+        return self._next is not None and self._next.first <= index
 
     def skip_to(self, index: int) -> None:
         """End the comparison, and continue the record after ``index``, such as that of an installed snapshot."""

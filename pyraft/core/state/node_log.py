@@ -193,13 +193,14 @@ class NodeLog:
             self._replaced, self.first_index = (self.first_index, self.last.index), 0
             self.reset(snapshot)  # This deletes nothing, because the log now counts as empty.
 
-    def check_may_discard(self) -> None:
+    def check_may_discard(self, advice: str = "") -> None:
         """Raise ``CorruptStoreError`` if the log has entries, and the snapshot belongs to another cluster."""
         if self.has_foreign_snapshot and self.first_index:
             raise CorruptStoreError(
                 f"the snapshot at index {self.snapshot.index} and the log belong to different clusters, and "
                 f"using the snapshot would delete entries {self.first_index} to {self.last.index}. Nothing was "
                 "changed; restore the correct snapshot directory, or correct the location of the snapshot store"
+                + advice
             )
 
     def discard_replaced(self) -> None:

@@ -204,7 +204,7 @@ def describe(value: Any, depth: int = 0) -> str:
     if isinstance(value, datetime.date | datetime.time):
         return f"{name}({value.isoformat()})"
     if isinstance(value, BaseException):
-        return f"{name}{describe(value.args, deeper)}"
+        return name + describe(value.args, deeper).removeprefix("tuple")
     if not isinstance(value, Enum) and is_model_type(type(value)):  # Its repr would show the order of a set.
         return f"{name}{describe(own_attributes(value), deeper)}"
     if getattr(type(value), "__repr__", None) is object.__repr__:

@@ -558,6 +558,6 @@ def test_values_are_described_by_their_contents():
     assert describe(Slots()) == "Slotsdict('b': 2)"
     assert describe({"b": 1, "a": [1.5, None]}) == describe({"a": [1.5, None], "b": 1})
     assert describe([1, 2]) != describe([2, 1]) != describe((2, 1))
-    assert describe(KeyError("x")) == "KeyErrortuple('x')"
+    assert describe(KeyError("x")) == "KeyError('x')"
     assert describe(lambda: 1) == describe(lambda: 1)
     assert "…" in describe(itself)

@@ -1,0 +1,144 @@
+"""A replay of a stopped server's log, which counts what it has compared with the original run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from ..._results import ResultEncoder
+from ...core.apply.fsm_runner import FsmRunner
+from ...errors import CommandFailedError, ConfigError, FSMFailedError, RaftError
+from ...fsm import UpdateNeededError, capabilities_of
+from ...futures import RaftFuture
+from ...log import Log, LogType
+from ...runtime import ThreadRuntime
+from ...store import Sessions, dispatch
+from ...store.calls import is_typed
+from ...store.codec import read_answer
+from ...store.extensions import MARK, Do, read_extension
+from ...store.formats.log_fit import KIND_FILE
+from ...store.formats.session_snapshot import has_table
+from ..entries import describe_entry
+from ..offline import StoppedServer, read_entries
+
+
+class Replay:
+    """One pass over log entries. Run it in the context of ``new_thread_context``.
+
+    Attributes:
+        commands: The number of the state machine's own commands among the applied entries.
+        compared: The number of those whose whole outcome was compared.
+        omitted: A description of the first recorded result that was not compared in whole, or None.
+        ranges: The first and the last index of each run of entries that had a record.
+        failure: Why the replay has stopped early, or None.
+    """
+
+    def __init__(self, runner: FsmRunner) -> None:
+        self.commands = self.compared = 0
+        self.omitted: str | None = None
+        self.ranges: list[tuple[int, int]] = []
+        self.failure: str | None = None
+        self._runner = runner
+        self._runtime = ThreadRuntime()
+        self._has_sessions = isinstance(runner.capabilities.fsm, Sessions)
+        self._inner = capabilities_of(dispatch._unwrap(runner.capabilities.fsm))
+        # The record is compared at the end of each original batch, so commands count only from then on.
+        self._batch_start = self._batch_commands = 0
+
+    def apply(self, entries: Iterable[Log]) -> None:
+        """Apply ``entries`` until one fails. Batches would hide which one that is."""
+        record = self._runner.replay
+        for entry in entries:
+            is_own, is_recorded = _is_own_command(entry), record.has_frame_for(entry.index)
+            future: RaftFuture[Any] | None = RaftFuture(self._runtime) if is_own and is_recorded else None
+            try:
+                self._runner.apply_entry(entry, future)
+            except RaftError as error:
+                self.failure = f"stops at entry {entry.index} ({describe_entry(entry)}): {cause_of(error)}"
+                return
+            self.commands += is_own
+            if future is not None:
+                omitted = self._omitted_part(entry, future)
+                self._batch_commands += omitted is None
+                self.omitted = self.omitted or omitted
+            if is_recorded:
+                self._batch_start = self._batch_start or entry.index
+                self._count_batch()
+
+    def describe_count(self) -> str:
+        """Say how many commands were compared, and name the first part that could not be."""
+        text = f"compared the whole outcome of {self.compared} of {count_commands(self.commands)}"
+        return text if self.omitted is None else f"{text}; cannot compare {self.omitted}"
+
+    def _count_batch(self) -> None:
+        first, last = self._batch_start, self._runner.replay.compared
+        if 0 < first <= last:
+            if self.ranges and self.ranges[-1][1] == first - 1:
+                first = self.ranges.pop()[0]
+            self.ranges.append((first, last))
+            self.compared += self._batch_commands
+            self._batch_start = self._batch_commands = 0
+
+    def _omitted_part(self, entry: Log, future: RaftFuture[Any]) -> str | None:
+        """Describe what the record leaves out of a command's outcome, or return None if it has all of it."""
+        encoder, has_raised = self._inner.encode_result, future.exception() is not None
+        is_remote = self._has_sessions and entry.extensions.startswith(MARK)
+        if encoder is None and not is_remote:
+            return "the results of a class that is not a VersionedFSM"
+        if has_raised:
+            return None
+        result = future.result()
+        if is_remote:
+            try:
+                result = read_answer(result)
+            except Exception as error:
+                return _unsent_result(error)
+        if isinstance(encoder, ResultEncoder):
+            return encoder.find_omitted(entry, result)
+        if self._inner.disk is not None and not is_remote and not is_typed(entry.data):
+            return "the results of execute()"
+        return None
+
+
+def _unsent_result(error: Exception) -> str | None:
+    """Describe the result in whose place a client has received ``error``, if there is one."""
+    match error:
+        case CommandFailedError(kind="ResultNotSendable"):
+            return f"a result of type {error.value}, which cannot be sent"
+        case CommandFailedError(kind="ResultTooLarge"):
+            return "a result that is too large to be sent"
+    return None
+
+
+def count_commands(count: int) -> str:
+    """Return a phrase such as "2 commands"."""
+    return f"{count} command{'s' * (count != 1)}"
+
+
+def has_sessions(state: StoppedServer) -> bool:
+    """Return whether the state machine ran inside ``Sessions``, as it does in a ``Server``."""
+    if Path(str(state.store.directory), KIND_FILE).exists():
+        return True
+    if state.newest is not None:
+        with state.snapshots.open(state.newest.id)[1] as source:
+            if has_table(source):
+                return True
+    return any(entry.extensions.startswith(MARK) for entry in read_entries(state.store, 1, None))
+
+
+def _is_own_command(entry: Log) -> bool:
+    """Return whether ``entry`` is for the state machine, rather than for its sessions or the store beside it."""
+    with suppress(ConfigError):
+        if entry.type is LogType.COMMAND:
+            return not entry.extensions.startswith(MARK) or type(read_extension(entry)) is Do
+    return False
+
+
+def cause_of(error: Exception) -> str:
+    """Describe the application's exception, without the advice for a running server that wraps it."""
+    cause = error.__cause__ if isinstance(error, FSMFailedError) and error.__cause__ else error
+    if isinstance(cause, KeyboardInterrupt):
+        raise cause
+    return str(cause) if isinstance(cause, UpdateNeededError) else f"{type(cause).__name__}: {cause}"
