@@ -28,6 +28,7 @@ QUICK = (
     "tests/e2e/cli/test_offline.py",
     "tests/e2e/cli/test_writes.py",
     "tests/e2e/docs/test_readme.py",
+    "tests/released/test_versioned_data.py",
     "tests/sim/safety/",
     "tests/sim/scenarios/test_group_commit.py",
     "tests/sim/scenarios/test_healthy_clusters.py",
@@ -54,6 +55,9 @@ def selected_part(config):
 
 
 def pytest_ignore_collect(collection_path, config):
+    if config.option.markexpr == "version_dependent" and collection_path.match("test_*.py"):
+        # Every worker would otherwise import all test files.
+        return None if b"version_dependent" in collection_path.read_bytes() else True
     if selected_part(config) != "quick":
         return None
     path = collection_path.relative_to(config.rootpath).as_posix()
