@@ -345,7 +345,10 @@ class FSMFailedError(NodeFailedError):
 class ReplicaDivergedError(NodeFailedError):
     """The server's state machine differs from those of the majority, and ``Config.stop_on_divergence`` is set.
 
-    Starting the server again raises this error too, until it has been rebuilt or the setting is disabled. See
+    Starting the server again raises this error too, until it has been rebuilt or the setting is disabled.
+    **Find the cause before you rebuild it**, because after a deployment it may be the only correct member.
+
+    A start also raises this error if its replay has changed, which the previous code normally repairs. See
     docs/operations/repair-a-diverged-member.md.
     """
 

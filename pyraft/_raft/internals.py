@@ -209,7 +209,8 @@ class Internals:
         is_useful = node.fsm.applied.has_changed and not node.fsm.replay.forbids_snapshot(
             node.fsm.applied.index
         )
-        if raft.state is RaftState.SHUTDOWN or not is_useful:
+        # The store may be that of another cluster, which would load the snapshot at its next start.
+        if raft.state is RaftState.SHUTDOWN or not is_useful or node.state.log.has_foreign_snapshot:
             return False
         node.fsm.status.stop_at_capture()
         try:

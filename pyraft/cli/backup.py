@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -23,6 +24,7 @@ from .output import (
     format_size,
     print_json,
     print_out,
+    print_safely,
     print_server_warning,
     printable,
 )
@@ -109,7 +111,15 @@ def restore(options: Namespace) -> int:
 
     with open(options.file, "rb") if copy_database is None else copy_database() as file:
         size = os.fstat(file.fileno()).st_size
-        response = client.upload_to_leader(cluster, endpoint, target, open_backup, size, _IDLE_TIMEOUT)
+        try:
+            response = client.upload_to_leader(cluster, endpoint, target, open_backup, size, _IDLE_TIMEOUT)
+        except KeyboardInterrupt:
+            print_safely(
+                "pyraft: interrupted, but the restore may still take effect, also after a delay. Inspect the "
+                "state on the leader before you resume writes",
+                sys.stderr,
+            )
+            raise
     if response.status >= 300:
         raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
     print_server_warning(response.headers)

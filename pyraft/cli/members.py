@@ -13,7 +13,7 @@ from urllib.parse import quote
 from ..client.http.transport import Endpoint, HttpResponse
 from .cluster import ClusterClient, RejectedError, checked_text
 from .exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
-from .output import print_json, print_out, print_table, print_wrapped, printable, terminal_width
+from .output import print_json, print_out, print_safely, print_table, print_wrapped, printable, terminal_width
 
 _CATCH_UP_SECONDS = 30.0
 """The default timeout for adding or promoting a server.
@@ -215,6 +215,7 @@ def verify(options: Namespace) -> int:
     else:
         _print_verification(result)
     if options.accept_replay:
+        print_safely("pyraft: this compared nothing. Run `pyraft verify` to compare the members", sys.stderr)
         if failed := "; ".join(f"{id} ({reason})" for id, reason in result["failed"].items()):
             raise ExitError(NEGATIVE, f"no confirmation from {failed}. Repeat the command once all are up")
         return SUCCESS
@@ -222,7 +223,7 @@ def verify(options: Namespace) -> int:
         raise ExitError(
             CORRUPT,
             "the current code replayed the log with different results. Go back to the previous code, or keep "
-            "the new results with `pyraft verify --accept-replay`",
+            "the new results with `pyraft verify --accept-replay`, and then repeat `pyraft verify`",
         )
     if result["outcome"] == "diverged":
         raise ExitError(CORRUPT, result["problem"])

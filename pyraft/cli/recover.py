@@ -164,7 +164,9 @@ def _confirm_preconditions(options: Namespace, id: str, state: StoppedServer) ->
     end = state.end
     if not end.index:
         raise ExitError(
-            USAGE, f"the log of {printable(id)} is empty; start a new cluster and restore a backup instead"
+            USAGE,
+            f"the log of {printable(id)} is empty; recover another server. If none has a log, start a new "
+            "cluster and restore a backup instead",
         )
     confirm(
         options,

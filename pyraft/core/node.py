@@ -260,7 +260,7 @@ class Node:
         if fsm.replay.end:
             done = self._runtime.signal()
             fsm.capture(-1, lambda _: done.set(), with_state=False)
-            done.wait()
+            self.coordinator.progress.watch_replay(done, self._threads.fsm_stack)
         for problem in fsm.replay.problems():
             context.failure = ReplicaDivergedError(
                 f"stop_on_divergence is set, and {problem}. To accept the replay, start without that setting"

@@ -194,22 +194,20 @@ class BatchApplier:
     def _call_apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> Any:
         self._user_code.enter("FSM.apply_batch")
         results: Any = logs  # a sentinel until apply_batch() returns
+        last = logs[-1].index
         try:
             results = fsm.apply_batch(logs)
             count = len(results)
         except BaseException as raised:
             if results is logs:
-                self._steps.fail(raised, logs[0], futures[0])
+                self._steps.fail(raised, logs[0], futures[0], last)
             message = (
                 f"apply_batch() must return a list with one result per command, got {type(results).__name__}"
             )
-            self._steps.fail(TypeError(message), logs[0], futures[0])
+            self._steps.fail(TypeError(message), logs[0], futures[0], last)
         if count != len(logs):
-            self._steps.fail(
-                ValueError(f"apply_batch() was given {len(logs)} commands and returned {count} results"),
-                logs[0],
-                futures[0],
-            )
+            message = f"apply_batch() was given {len(logs)} commands and returned {count} results"
+            self._steps.fail(ValueError(message), logs[0], futures[0], last)
         try:
             return results
         finally:

@@ -80,13 +80,16 @@ class EntrySteps:
         except BaseException as raised:
             return raised
 
-    def fail(self, error: BaseException, log: Log, future: RaftFuture[Any] | None) -> None:
+    def fail(self, error: BaseException, log: Log, future: RaftFuture[Any] | None, last: int = 0) -> None:
         """Stop the server, because the FSM's state may no longer match the log.
+
+        Args:
+            last: The last index of the batch that starts with ``log``, if any of its entries may be the cause.
 
         Raises:
             FSMFailedError: Always.
         """
-        failure = fsm_failure(self._status.current_call, log, error)
+        failure = fsm_failure(self._status.current_call, log, error, last)
         failure.__cause__ = error  # The future's caller may look at it before it is raised.
         if future is not None:
             future.try_set_exception(failure)

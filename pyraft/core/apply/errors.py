@@ -80,12 +80,15 @@ def restore_failure(meta: SnapshotMeta, error: BaseException) -> FSMFailedError:
     )
 
 
-def fsm_failure(call: str, log: Log, error: BaseException) -> FSMFailedError:
-    """Return the fatal error for an FSM method that failed on the entry ``log``."""
+def fsm_failure(call: str, log: Log, error: BaseException, last: int = 0) -> FSMFailedError:
+    """Return the fatal error for an FSM method that failed on ``log``, or on a batch from there to ``last``."""
+    where = f"entry {log.index} (term {log.term})"
+    if last > log.index:
+        where += f" or a later one in the batch of entries {log.index} to {last}"
     if isinstance(error, UpdateNeededError):
-        return code_mismatch(f"entry {log.index} (term {log.term})", error)
+        return code_mismatch(where, error)
     return FSMFailedError(
-        f"{call} failed at entry {log.index} (term {log.term}) with {error!r}. The error may "
+        f"{call} failed at {where} with {error!r}. The error may "
         "be specific to this server, so the server stopped to keep its state from diverging. Fix the cause "
         "(a full disk, lack of memory, a bug in the FSM) and restart the server; the entry will be applied "
         "again. If the entry stops every server, deploy an FSM that handles it and restart them; see "

@@ -86,6 +86,8 @@ class ThreadStatus:
     def describe_work(self) -> str:
         """Return the call and the entry that the thread is working on."""
         call = f"in {self.current_call} " if self.user_code.name else ""
-        if call and self.applying and self.user_code.name != READ_FUNCTION:
-            return f"{call}at entry {max(self._applied.index + 1, self._started_index)}"
+        if call and (logs := self.applying) and self.user_code.name != READ_FUNCTION:
+            first, last = max(self._applied.index + 1, self._started_index), logs[-1].index
+            is_batch = self.user_code.name == "FSM.apply_batch" and first < last
+            return f"{call}at entry {first}" + (f" or a later one up to {last}" if is_batch else "")
         return f"{call}after entry {self._applied.index}"

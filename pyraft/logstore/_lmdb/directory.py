@@ -471,5 +471,6 @@ class FileMonitor:
             "The server is stopping, because a restart would not find the writes that it acknowledges. If "
             "it was moved, move it back and restart the server. If it was deleted, the log and the votes "
             "are lost: if the other servers have a quorum, start this one with an empty directory so that "
-            f"it rejoins; otherwise restore a backup. {EMPTY_START}"
+            "it rejoins; otherwise recover another server, or restore a backup if none has its data. "
+            f"{EMPTY_START}"
         )

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from pyraft.snapshots.backup_file import check_backup
+from pyraft.status import Divergence
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.project import PROJECT
@@ -61,3 +62,13 @@ def test_only_a_successful_backup_deletes_old_ones(tmp_path, existing):
     (new,) = set(os.listdir(directory)) - before
     check_backup(directory / new)
     assert sorted(os.listdir(directory)) == ["before-upgrade.backup", *old[-13:], new]
+
+
+def test_a_diverged_backup_deletes_nothing(tmp_path):
+    for day in range(20):
+        (tmp_path / f"daily-200001{day + 1:02}T000000Z.backup").touch()
+    with running(tmp_path, 1) as (server,):
+        divergence = Divergence(kind="state", members=("n1",), has_majority=True, first_index=1, last_index=2)
+        server.raft._node.context.divergences.report(divergence)
+        assert not run_service(tmp_path, server.clients)
+    assert len([*tmp_path.glob("daily-*")]) == 21

@@ -15,6 +15,7 @@ from pyraft import Configuration, CorruptStoreError, Log, Raft
 from pyraft.core.rules import log_checksum
 from pyraft.core.state.node_state import NodeState
 from pyraft.logstore import InmemStore, LMDBStore
+from pyraft.raft import RaftInternals
 from pyraft.recovery import recover_members
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm
@@ -140,6 +141,32 @@ def test_the_corrected_setting_works_after_a_start_on_an_older_foreign_snapshot(
     assert [cluster_id(theirs) == own, cluster_id() == own] == [False, True]
     histories.check(tmp_path, KvFsm)
     assert caplog.text.count("belongs to another cluster") == 2
+
+
+@pytest.mark.parametrize("way_out", ["recover_members", "start and stop"])
+def test_a_stop_spares_the_foreign_store_and_a_recovery_names_the_way_out(tmp_path, monkeypatch, way_out):
+    def stop_stores_a_snapshot(snapshots):
+        before = FileSnapshotStore(snapshots).list()
+        with histories.member(tmp_path, KvFsm, snapshots=snapshots) as raft:
+            raft.read_index(WAIT_TIMEOUT).result()
+            RaftInternals(raft).take_last_snapshot(WAIT_TIMEOUT)
+        return FileSnapshotStore(snapshots).list() != before
+
+    monkeypatch.setattr("pyraft.core.state.node_log.CHECKSUM_SAVE_INTERVAL", 4)
+    ours = compacted_cluster(tmp_path, KvFsm, "ours", 35)
+    assert not stop_stores_a_snapshot(compacted_cluster(tmp_path / "other", KvFsm, "theirs", 40))
+    with pytest.raises(CorruptStoreError, match=f"already corrected.*{way_out}"):
+        histories.recover(tmp_path, KvFsm)
+    if way_out == "recover_members":
+        with closing(LMDBStore(ours)) as store:
+            recover_members(
+                "n1", store, store, FileSnapshotStore(ours), Configuration.of_voters({"n1": "n1:1"})
+            )
+    else:
+        histories.check(tmp_path, KvFsm)
+        histories.recover(tmp_path, KvFsm)
+    histories.check(tmp_path, KvFsm)
+    assert stop_stores_a_snapshot(ours)
 
 
 @either_state
