@@ -15,15 +15,8 @@ class Leadership:
     """One term in which this server leads, from ``Raft.leaderships``.
 
     ``async with`` cancels its block when the leadership is lost, and absorbs that cancellation but no other.
-    If the block ends only by awaiting ``lost``, that wait is canceled, and a ``finally`` clause around it runs to its
-    end. Otherwise, put a cleanup that awaits outside the block.
-
-    A loop must also test ``lost.done()`` and handle ``RaftError``, in a coroutine as well as in a thread. The block
-    is canceled only once, and ``asyncio.wait_for`` or a task group can drop a cancellation that coincides with an
-    error. Pause before a retry, because awaiting a call that has already failed does not yield to the event loop.
-
-    Run each term's work in a task of its own, and await that task in the block. Before Python 3.13, a task group that
-    has failed in the block's own task can make the loss look like an outside cancellation.
+    ``Raft.run_on_leader`` is easier to use correctly. A loop of your own must follow the rules in
+    docs/how-to/handle-leadership.md#write-the-loop-yourself.
 
     A deposed leader learns of it late, so its work can overlap with its successor's. Make the work a command, or
     pass ``token`` to a resource that rejects a token below the highest one that it has seen.

@@ -75,7 +75,7 @@ def test_the_manuals_thread_recipe_survives_errors_follows_the_leader_and_ends_a
     def run(member):
         def work(token):
             first_states.setdefault(token, count(member.fsm))
-            raise RaftError("a change of leader failed the command")
+            raise (KeyError if count(member.fsm) == 1 else RaftError)("one bad record, or a change of leader")
 
         names["run_on_leader"](member.raft, work)
 

@@ -1,0 +1,192 @@
+"""``Raft.run_on_leader``, in virtual time and on real clusters."""
+
+import asyncio
+import selectors
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+
+import pytest
+
+from pyraft import ConfigError, Leadership, NotLeaderError, RaftFuture
+from pyraft._raft.leader_task import LeaderTask
+from pyraft.runtime import ThreadRuntime
+from pyraft.testing import local_cluster
+from tests.support import snapshot_histories as histories
+from tests.support.clusters import WAIT_TIMEOUT, Recorder
+
+
+class SkippingSelector(selectors.DefaultSelector):
+    now = 0
+
+    def select(self, timeout=None):
+        assert timeout is not None and self.now < 1000, "the test would never end"
+        self.now += timeout
+        return super().select(0)
+
+
+def run(main):
+    """Run a coroutine on a loop whose clock jumps to the next timer."""
+    loop = asyncio.SelectorEventLoop(selector := SkippingSelector())
+    loop.time = lambda: selector.now
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        return runner.run(main)
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+class Terms:
+    """Leaderships that end at the given times."""
+
+    def __init__(self, *ends):
+        self.ends = ends
+
+    async def __aiter__(self):
+        for token, end in enumerate(self.ends, 1):
+            lose = partial((lost := RaftFuture(ThreadRuntime())).set_result, None)
+            loop = asyncio.get_running_loop()
+            loop.call_at(end, lose) if end else loop.call_soon(lose)
+            yield Leadership(token, lost)
+
+    def close(self):
+        pass
+
+
+async def lead(work, *ends, interval=1):
+    await LeaderTask("n1", work, interval).run(Terms(*ends))
+    return now()
+
+
+async def fail():
+    raise KeyError("one bad record")
+
+
+@pytest.mark.parametrize("interval", [3, "3s", timedelta(seconds=3)])
+def test_each_call_has_its_own_task_and_a_pause_that_a_loss_ends(interval, caplog):
+    async def work(token):
+        calls[asyncio.current_task()] = token, now()
+        assert len(asyncio.all_tasks()) == 3
+        await asyncio.sleep(2)
+
+    calls = {}
+    assert run(lead(work, 8, 14, interval=interval)) == 14
+    assert [*calls.values()] == [(1, 0), (1, 5), (2, 8), (2, 13)]
+    assert not caplog.records
+
+
+def test_no_call_begins_after_a_loss():
+    calls = []
+    run(lead(calls.append, 0))
+    assert not calls
+
+
+@pytest.mark.parametrize("dropped", [0, 2])
+@pytest.mark.parametrize("has_failed_group", [False, True])
+@pytest.mark.parametrize("cause", ["loss", "cancellation", "both", "two cancellations", "end of the loop"])
+def test_a_call_is_canceled_every_five_seconds_and_awaited(caplog, cause, has_failed_group, dropped):
+    async def work(token):
+        if has_failed_group:
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(fail())
+        for _ in range(dropped + 1):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(500)
+            events.append(now())
+        await asyncio.sleep(4)
+        events.append("cleaned up")
+
+    async def main():
+        task = asyncio.create_task(lead(work, 10 if cause in ("loss", "both") else 900))
+        task.add_done_callback(lambda _: events.append("canceled" if task.cancelled() else "returned"))
+        for when in {"cancellation": [10], "both": [11], "two cancellations": [10, 11]}.get(cause, []):
+            asyncio.get_running_loop().call_at(when, task.cancel)
+        await asyncio.sleep(10 if cause == "end of the loop" else 100)
+        assert cause == "end of the loop" or len(asyncio.all_tasks()) == 1
+
+    events = []
+    run(main())
+    assert events == [
+        *[10, 15, 20][: dropped + 1],
+        "cleaned up",
+        "returned" if cause == "loss" else "canceled",
+    ]
+    assert len(caplog.records) == caplog.text.count("canceled again") == dropped
+
+
+def test_the_next_term_waits_for_the_previous_call():
+    async def work(token):
+        starts.append(now())
+        try:
+            await asyncio.sleep(500)
+        finally:
+            await asyncio.sleep(3)
+
+    starts = []
+    run(lead(work, 1, 10))
+    assert starts == [0, 4]
+
+
+@pytest.mark.parametrize("error", [KeyError, asyncio.CancelledError, NotLeaderError, None])
+def test_a_repeated_error_is_logged_once_a_minute_and_a_new_one_at_once(caplog, error):
+    def work(token):
+        if now() == 70:
+            raise KeyError("another")
+        if error:  # Otherwise, the result cannot be awaited.
+            raise error(str(now()))
+
+    run(lead(work, 100.5))
+    assert [message.split("count=")[1].split()[0] for message in caplog.messages] == ["1", "61", "1"]
+    assert caplog.records[0].exc_info[0] is (error or TypeError)
+    assert caplog.records[0].levelname == ("WARNING" if error is NotLeaderError else "ERROR")
+
+
+def test_bad_arguments_raise_without_waiting_for_the_start(tmp_path):
+    raft = histories.member(tmp_path, Recorder)
+    for interval in -1, None, True, "soon", float("nan"), float("inf"):
+        with pytest.raises(ConfigError, match="interval must be"):
+            run(raft.run_on_leader(asyncio.sleep, interval=interval))
+    with pytest.raises(ConfigError, match="work must be a function"):
+        run(raft.run_on_leader(None, interval=1))
+    raft.shutdown().result(WAIT_TIMEOUT)
+
+
+@pytest.mark.parametrize("end", ["stop before the start", "stop", "failure"])
+def test_it_waits_for_the_start_and_returns_when_the_member_ends(tmp_path, end):
+    class Failing(Recorder):
+        def apply(self, log):
+            raise MemoryError
+
+    async def main():
+        work = (lambda token: raft.apply(b"")) if end == "failure" else lambda token: raft.shutdown()
+        task = asyncio.create_task(raft.run_on_leader(work, interval=0))
+        await asyncio.sleep(0)
+        assert not task.done()
+        raft.shutdown() if end == "stop before the start" else raft.start()
+        await asyncio.wait_for(task, WAIT_TIMEOUT)
+
+    raft = histories.member(tmp_path, Failing)
+    asyncio.run(main())
+    assert raft.wait_stopped(WAIT_TIMEOUT)
+    assert bool(raft.failure) == (end == "failure")
+
+
+def test_the_work_moves_to_the_next_leader_with_a_higher_token():
+    async def work(raft, token):
+        await calls.put((raft, token))
+
+    async def main():
+        async with asyncio.timeout(WAIT_TIMEOUT), asyncio.TaskGroup() as tasks:
+            for raft in members:
+                tasks.create_task(raft.run_on_leader(partial(work, raft), interval=3600))
+            leader, token = await calls.get()
+            await leader.shutdown()
+            assert (await calls.get())[1] > token
+            for raft in members:
+                raft.shutdown()
+
+    calls = asyncio.Queue()
+    with local_cluster(Recorder) as members:
+        asyncio.run(main())
