@@ -96,13 +96,17 @@ class Service:
         self.headers = {"Authorization": f"Bearer {self.env['SHOP_TOKEN']}"}
         return watch
 
-    def run(self, script):
+    def localize(self, script):
         script = re.sub(r"n\d\.example", "localhost", script)
-        script = re.sub(
-            r":([78])00(\d)\b", lambda n: f":{self.base + int(n[2]) + 10 * (n[1] == '7')}", script
-        )
+        return re.sub(r":([78])00(\d)\b", lambda n: f":{self.base + int(n[2]) + 10 * (n[1] == '7')}", script)
+
+    def run(self, script):
         return subprocess.check_output(
-            ["sh", "-ec", script], cwd=self.home, env=self.env, text=True, timeout=2 * WAIT_TIMEOUT
+            ["sh", "-ec", self.localize(script)],
+            cwd=self.home,
+            env=self.env,
+            text=True,
+            timeout=2 * WAIT_TIMEOUT,
         )
 
     def source(self, script):

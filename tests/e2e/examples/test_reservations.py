@@ -7,25 +7,30 @@ import json
 import os
 import re
 import runpy
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
 from contextlib import closing
 from hashlib import sha256
+from importlib import import_module
+from itertools import product
 
 import pytest
 
 from pyraft import Log
 from pyraft.fsm import capture_digest
+from pyraft.server import AccessList
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.project import PROJECT
 from tests.support.releases import code_of
 from tests.support.reservations import EXAMPLE, NAMES, Service, blocks, definitions, snapshot_of
 
-SEATS, SERVICE = ((EXAMPLE / name).read_text() for name in ("seats.py", "service.py"))
-FIRST_SEATS, CHECK, *FIRST_SERVICE = blocks("build-a-service", "python")
-STREAMING, *ADDITIONS = blocks("run-it-in-production", "python")
+SEATS, ROUTES, SERVICE = ((EXAMPLE / f"{name}.py").read_text() for name in ("seats", "routes", "service"))
+FIRST_SEATS, *FIRST_ROUTES, FIRST_SERVICE, TESTS = blocks("build-a-service", "python")
+FIRST_FILES = {"seats.py": FIRST_SEATS, "routes.py": "\n".join(FIRST_ROUTES), "service.py": FIRST_SERVICE}
+STREAMING, GUARDS, TLS = blocks("run-it-in-production", "python")
 *_, BACK_UP, RESTORE, CHANGE = blocks("run-it-in-production", "sh")
 STATE = runpy.run_path(str(EXAMPLE / "seats.py"))
 
@@ -41,7 +46,9 @@ def earlier_example():
 
 def test_pages_show_the_whole_example():
     assert definitions(FIRST_SEATS, STREAMING) == definitions(SEATS, "from hashlib import sha256")
-    assert definitions(*FIRST_SERVICE, *ADDITIONS) == definitions(SERVICE)
+    assert definitions(*FIRST_ROUTES, GUARDS) == definitions(ROUTES)
+    assert definitions(FIRST_SERVICE, TLS) == definitions(SERVICE)
+    assert (EXAMPLE / "test_seats.py").read_text().endswith(TESTS)
     assert (EXAMPLE / "back-up").read_text() == BACK_UP
 
 
@@ -124,17 +131,117 @@ def test_earlier_example_stops_on_a_current_command():
 
 
 @pytest.mark.slow
-def test_state_machine_passes_the_pages_check():
-    env = os.environ | {"PYTHONPATH": str(PROJECT)}
-    subprocess.run([sys.executable, "-c", CHECK], cwd=EXAMPLE, env=env, check=True, timeout=WAIT_TIMEOUT)
+@pytest.mark.parametrize("files", [FIRST_FILES, {}], ids=["first page", "example"])
+def test_the_services_own_tests_pass(tmp_path, files):
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
+    for name, code in files.items():
+        (tmp_path / name).write_text(code)
+    env = os.environ | {"PYTHONPATH": str(PROJECT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=env, check=True)
+
+
+@pytest.fixture
+def modules(monkeypatch):
+    """Import the second release, which must start nothing, and return ``routes`` and ``service``."""
+    monkeypatch.syspath_prepend(EXAMPLE / "release2")
+    yield import_module("routes"), import_module("service")
+    for name in "seats", "routes", "service":
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_callers_are_read_as_people_save_and_edit_them(modules, tmp_path, encoding, caplog):
+    def read(*lines, end="\n"):
+        (tmp_path / "callers").write_bytes(end.join(lines).encode(encoding))
+        return modules[1].read_callers(tmp_path / "callers")
+
+    shop, kiosk = "a" * 64, "b" * 64
+    for end, mark, suffix in product(
+        ["\n", "\r\n"], ["#", " # ", "\ufeff#"], ["", " ", "  -", "#x", " - # a b"]
+    ):
+        revoked = f"{mark}kiosk {kiosk}{suffix}"
+        assert read(f"café#1\t{shop.upper()}{suffix}", "", revoked, end=end) == {shop: "café#1"}
+        assert read(revoked) == read() == {}
+    assert not caplog.records
+    assert kiosk not in read(f"kiosk #{kiosk}")
+    assert "line 1 has no SHA-256" in caplog.text
+    with pytest.raises(ValueError, match="line 2"):
+        read("", f"kiosk write {kiosk}")
+
+
+def test_an_added_route_is_guarded_and_a_synchronous_one_knows_its_caller(modules):
+    from fastapi import Depends
+    from fastapi.testclient import TestClient
+
+    def get(path, token, callers):
+        with TestClient(routes.create_app(None, rights, callers)) as client:
+            response = client.get(path, headers={"Authorization": f"Bearer {token}", "Idempotency-Key": "k"})
+        return response.json() if response.is_success else response.status_code
+
+    routes = modules[0]
+    for router in routes.router, routes.operator:
+        router.get("/added")(lambda: "done")
+    dependency = Depends(routes.retry_key)
+    routes.router.get("/key")(lambda key=dependency: key)
+    rights = AccessList([(name, name, sha256(name.encode()).hexdigest()) for name in ("write", "admin")])
+    callers, tokens = {sha256(b"shop\n").hexdigest(): "shop"}, ("", "shop", "write", "admin")
+
+    assert [get("/added", token, callers) for token in tokens] == [401, "done", 401, 401]
+    assert [get("/added", token, {}) for token in tokens] == [401] * 4
+    for each in callers, None:
+        assert [get("/operator/added", token, each) for token in tokens] == [403, 403, 403, "done"]
+    assert get("/operator/docs", "", callers) == 404
+    assert [get("/key", "shop", each) for each in (callers, None)] == ['["shop", "k"]', "k"]
+
+
+def test_a_restore_decodes_one_record_at_a_time():
+    source = io.BytesIO(b'[["a[1]", {"owner": "], ["}], ["cut off", {')
+    pairs = STATE["read_pairs"](source)
+    assert next(pairs) == ["a[1]", {"owner": "], ["}]
+    with pytest.raises(ValueError):
+        next(pairs)
 
 
 @pytest.mark.slow
-def test_first_page_survives_a_leader_kill_and_becomes_the_example(tmp_path, capfd):
+def test_a_bug_in_the_leaders_task_is_logged_and_sigterm_ends_a_start_that_hangs(tmp_path, capfd):
+    with closing(Service(tmp_path / "service", ["n1"])) as service:
+        (service.home / "routes.py").write_text(ROUTES.replace("fsm.overdue(time.time())", "1 / 0"))
+        service.start("n1")
+        eventually(lambda: "ZeroDivisionError" in os.pread(2, 1 << 20, 0).decode(), "the error is logged")
+        assert service.send("n1", "/seats/a1/hold?owner=ann", "k1")[0] == 200
+        assert service.stop("n1") == 0
+
+        hang = "import time\nSeats.apply = lambda *_: (open('stuck', 'w'), time.sleep(300))"
+        (service.home / "seats.py").write_text(SEATS + hang)
+        service.launch("n1")
+        eventually((service.home / "stuck").exists, "the replay hangs")
+        assert service.stop("n1") == -signal.SIGTERM
+
+
+@pytest.mark.slow
+def test_the_development_member_restarts_when_a_file_is_saved(tmp_path):
+    pytest.importorskip("watchfiles")
+    service = Service(tmp_path / "service")
+    service.ports["dev"] = service.base
+    service.env["PATH"] = f"{os.path.dirname(sys.executable)}:{service.env['PATH']}"
+    command = service.localize(blocks("build-a-service", "sh")[1]).replace("dev 8000", f"dev {service.base}")
+    with subprocess.Popen(
+        ["sh", "-c", command], cwd=service.home, env=service.env, process_group=0
+    ) as watcher:
+        try:
+            held = service.send("dev", "/seats/a1/hold?owner=ann&seconds=3600", "k1")
+            (service.home / "routes.py").write_text(ROUTES.replace("/seats/", "/places/"))
+            eventually(lambda: service.send_once("dev", "/places/a1") == held, "it has restarted", pause=0.1)
+        finally:
+            os.killpg(watcher.pid, signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_first_page_survives_a_leader_kill_and_becomes_the_example(tmp_path):
     with closing(Service(tmp_path / "service")) as service:
         send, home = service.send, service.home
-        (home / "seats.py").write_text(FIRST_SEATS)
-        (home / "service.py").write_text("\n".join(FIRST_SERVICE))
+        for name, code in FIRST_FILES.items():
+            (home / name).write_text(code)
         service.start(*NAMES)
         assert send("n1", "/raft/v1/status")[0] == 401
         leader = eventually(service.leader)
@@ -166,15 +273,6 @@ def test_first_page_survives_a_leader_kill_and_becomes_the_example(tmp_path, cap
         assert send("n1", "/seats/a1/buy?owner=bob", "k3") == sold
         service.check_healthy()
 
-        # A bug in the leader's task ends the process. A cluster of one makes that process the leader.
-        service.close()
-        shutil.rmtree(home / "data")
-        service.env["MEMBERS"] = json.dumps({"n1": json.loads(service.env["MEMBERS"])["n1"]})
-        (home / "service.py").write_text(SERVICE.replace("fsm.overdue(time.time())", "1 / 0"))
-        service.launch("n1")
-        assert service.processes["n1"].wait(WAIT_TIMEOUT) == 1
-        assert "ZeroDivisionError" in capfd.readouterr().err
-
 
 @pytest.mark.slow
 def test_production_page_from_certificates_to_a_replaced_member(tmp_path, capfd):
@@ -202,10 +300,18 @@ def test_production_page_from_certificates_to_a_replaced_member(tmp_path, capfd)
         with pytest.raises(subprocess.CalledProcessError):
             service.run("PYRAFT_TOKEN=wrong ./back-up")
         assert sorted(os.listdir(backups)) == old
-        assert "3 of 3 members have equal states" in service.run("./back-up")
+        (home / ".venv").symlink_to(home)
+        job = blocks("run-it-in-production", "text")[0].split(maxsplit=5)[5].replace("/srv/seats", str(home))
+        service.run("export -p | grep -E '^export (PYRAFT_|PYTHONPATH)' > operator.env")
+        assert "3 of 3 members have equal" in service.run(
+            f"env -i PATH=/usr/bin:/bin sh -c {shlex.quote(job)}"
+        )
         assert sorted(os.listdir(backups))[:-1] == old[-23:]
         assert send("n3", "/seats/a2/hold?owner=cy", "k2")[0] == 200
-        service.run(RESTORE)
+        with pytest.raises(subprocess.CalledProcessError):
+            service.run(RESTORE)
+        service.run(f"BACKUP={max(backups.iterdir())}\n{RESTORE}{RESTORE}")
+        assert sorted(b'"a2"' in file.read_bytes() for file in home.glob("before-restore-*")) == [False, True]
         assert send("n3", "/seats/a2") == (200, {"state": "free"})
 
         leader = eventually(service.leader)
@@ -282,6 +388,6 @@ def test_member_keeps_serving_after_bad_requests(tmp_path):
                 assert connection.getresponse().status == 200
         assert service.stop("n1") == 0
 
-        (service.home / "service.py").write_text(SERVICE.replace("buy, seat,", "buy, seat * 2**21,"))
+        (service.home / "routes.py").write_text(ROUTES.replace("buy, seat,", "buy, seat * 2**21,"))
         service.start("n1")
         assert service.send("n1", "/seats/a1/buy?owner=ann", "large")[0] == 413

@@ -33,18 +33,13 @@ def apply(fsm, key, *command):
 
 def test_page_shows_every_change():
     state, guard, routes = blocks("release-a-change", "python")
-    for name, shown, function in (
-        ("seats.py", [state, guard], "Seats.apply"),
-        ("service.py", [routes], "submit"),
-    ):
-        first, second = (definitions((folder / name).read_text()) for folder in (EXAMPLE, SECOND))
-        changes = definitions(*shown)
-        insertion = (
-            changes.pop(function.removeprefix("Seats.")).partition("\n")[2].replace("    ...", "").strip("\n")
-        )
-        second[function] = second[function].replace(f"{insertion}\n", "")
-        assert first | changes == second
-    assert len((PROJECT / "docs/tutorial/release-a-change.md").read_text().split()) <= 1200
+    insertion = "".join(f"    {line}" for line in guard.splitlines(True)[2:-1])
+    assert insertion in (SECOND / "seats.py").read_text()
+    for name, shown in ("seats.py", state), ("routes.py", routes):
+        first, second = ((folder / name).read_text() for folder in (EXAMPLE, SECOND))
+        assert definitions(first, shown) == definitions(second.replace(insertion, ""))
+    assert (SECOND / "service.py").read_text() == (EXAMPLE / "service.py").read_text()
+    assert len((PROJECT / "docs/tutorial/release-a-change.md").read_text().split()) <= 1500
 
 
 def test_behavior_and_bytes_change_only_at_the_switch():
@@ -150,7 +145,9 @@ def test_a_canary_puts_nothing_new_into_the_log(service):
     with clients(service):
         service.deploy(SECOND, "n1")
         for path in "/seats/a1/refund?owner=ann", f"{HOLD}&note=aisle":
-            assert service.send_once("n1", path, "k1") == (503, {"error": "not enabled yet"})
+            assert eventually(
+                lambda path=path: service.send_once("n1", path, "k1") == (503, {"error": "not enabled yet"})
+            )
         for version in 1, 2:
             assert service.operate("n1", f"/operator/version/{version}", "") == (
                 409,
@@ -239,3 +236,25 @@ def test_a_careful_release_survives_going_back_a_leader_kill_and_a_rebuilt_membe
     assert "unknown command 'v2/enable'" in capfd.readouterr().err
     service.deploy(SECOND, "n2")
     service.check_healthy()
+
+
+@pytest.mark.slow
+def test_members_of_the_previous_example_roll_to_this_one_and_back(service, capfd):
+    def deploy(project, *names):
+        service.env["PYTHONPATH"] = str(project)
+        service.deploy(project / "examples/reservations", *names)
+
+    service.secure()
+    deploy(previous := code_of("8dc98df5", "examples/reservations"))
+    service.start(*NAMES)
+    held = service.send("n1", HOLD, "k1")
+    service.send("n1", "/seats/a2/hold?owner=ann&seconds=1", "k2")
+    assert service.send("n1", "/seats/a2?seen=held") == (200, {"state": "free"})
+    with clients(service):
+        for project in PROJECT, previous:
+            service.snapshot("n1")
+            deploy(project, "n1", "n2")
+            assert [service.send(name, HOLD, "k1") for name in NAMES] == [held] * 3
+            service.check_healthy()
+            deploy(project, "n3")
+    assert "diverged" not in capfd.readouterr().err

@@ -17,7 +17,7 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.mounted_apps import mounted
 from tests.support.ports import free_addresses
-from tests.support.serve_processes import pyraft
+from tests.support.serve_processes import pyraft_process as pyraft
 
 TOKEN = "operator-token"
 MOUNTS = {"/store": "/store/", "/api/v1/raft": "/api/v1/raft", "/my störe": "/my%20störe"}
