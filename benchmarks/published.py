@@ -17,6 +17,7 @@ _ROWS = {
     "Commands per second, best of 1,024 and 8,192 in flight": PEAK,
 }
 _README_COLUMNS = 4
+_README_ROWS = ("Median latency, one command at a time", "Commands per second, 64 blocking clients")
 # These colors are legible on both light and dark backgrounds.
 _INK = "#7d8590"
 _COLORS = {"pyraft": "#2f81f7", "hashicorp": "#db6d28"}
@@ -27,7 +28,11 @@ def report(groups: Sequence[Group], values: Values) -> str:
     parts = []
     if loads := _named(groups, "load"):
         lines = _load_lines(loads, values)
-        short = [line[: 1 + _README_COLUMNS] for line in lines]
+        short = [lines[0][: 1 + _README_COLUMNS]]
+        for group in loads:
+            for title, *cells in _load_lines([group], values):
+                if title in _README_ROWS:
+                    short.append([f"{_disk(group)}: {title}", *cells[:_README_COLUMNS]])
         for group in _named(groups, "failover"):
             kills = [failover_seconds(group, each, values) for each in loads[0].subjects[:_README_COLUMNS]]
             cells = [f"{median(seconds):.2f} s" if seconds else "Not measured" for seconds in kills]

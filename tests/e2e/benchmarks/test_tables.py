@@ -198,8 +198,8 @@ def test_published_tables_and_curves_keep_disks_and_subjects_apart():
 
     slow = text[text.index("**2 ms added") :]
     assert cells(text, "")[1:3] == ["pyraft, TCP", "hashicorp/raft, boltdb, TCP"]
-    assert cells(text, "Median latency, one") == ["1.0 ms", "2.0 ms", "3.0 ms", "4.0 ms"]
-    assert cells(slow, "Median latency, one") == ["3.0 ms", "4.0 ms", "5.0 ms", "6.0 ms"]
+    assert cells(text, "Fast disk: Median latency, one") == ["1.0 ms", "2.0 ms", "3.0 ms", "4.0 ms"]
+    assert cells(slow, "Median latency, one")[:4] == ["3.0 ms", "4.0 ms", "5.0 ms", "6.0 ms"]
     assert cells(text, "Commands per second, best")[0] == "8,200"
     assert cells(text, "**Failover**") == ["Not measured"] * 4
     assert cells(text, "")[3] == "hashicorp/raft, raft-wal with LogCache, TCP"

@@ -70,6 +70,11 @@ def test_shell_commands_refer_to_existing_targets_and_files(block):
     assert find_problems(block) == []
 
 
+def test_commands_have_no_comments_which_zsh_would_take_for_arguments():
+    typed = [line for block in SHELL_BLOCKS if not block.code.startswith("#!") for line in commands(block)]
+    assert [line for line in typed if re.search(r"(^|\s)#", line)] == []
+
+
 def test_python_blocks_use_the_python_language_tag():
     assert [block.place for block in BLOCKS if block.language in ("py", "python3", "pycon")] == []
 

@@ -64,7 +64,7 @@ def test_the_quickstart_prints_the_output_shown_in_the_readme(tmp_path):
         program = program.replace(f"127.0.0.1:721{number}", f"127.0.0.1:{port}")
 
     assert run_program(program, tmp_path) == "counter: 5\n"
-    assert 'python examples/quickstart.py      # prints "counter: 5"' in README
+    assert "The quickstart prints `counter: 5`" in README
 
 
 def test_the_coroutines_write_and_read_on_every_server():
