@@ -38,7 +38,7 @@ def test_rejected_request_releases_inbox_capacity():
     assert node.reserve_rpc_bytes(10, limit=10)
     node.inbox.put(IncomingRpc(append_request(4, (4, 4)), answers.append, size_bytes=10))
 
-    assert node.next_event(node.runtime.now()) is None
+    assert node.next_event(0) is None  # The inbox reads the machine's clock, which may be behind the test's.
     assert answers[0].foreign
     assert node.reserve_rpc_bytes(10, limit=10)
 
