@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Callable
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
@@ -26,24 +27,30 @@ from .output import printable
 
 _MAX_CHARACTERS = 60
 _MAX_PARTS = 20
+_is_full = ContextVar("pyraft-full-entries", default=False)
+"""Lifts both limits during one call of ``describe_entry``."""
 
 
-def describe_entry(log: Log) -> str:
-    """Describe ``log`` on one line, with control characters escaped."""
+def describe_entry(log: Log, full: bool = False) -> str:
+    """Describe ``log`` on one line, with control characters escaped. With ``full``, nothing is cut."""
+    token = _is_full.set(full)
     try:
         return printable(_DESCRIBERS[log.type](log))
     except (ConfigError, CorruptStoreError, ValueError, OverflowError) as error:
-        return printable(f"unreadable {log.type.name.lower()} entry: {error}")
+        data = f": {abbreviate(log.data)}" if full else ""
+        return printable(f"unreadable {log.type.name.lower()} entry: {error}{data}")
+    finally:
+        _is_full.reset(token)
 
 
-def as_json(log: Log) -> dict[str, Any]:
+def as_json(log: Log, full: bool = False) -> dict[str, Any]:
     """Return all fields of ``log`` as a JSON object."""
     fields: dict[str, Any] = {
         "index": log.index,
         "term": log.term,
         "type": log.type.name.lower(),
         "at": appended_time(log),
-        "text": describe_entry(log),
+        "text": describe_entry(log, full),
         "data_base64": b64encode(log.data).decode(),
     }
     if log.extensions:
@@ -178,6 +185,11 @@ def abbreviate(value: Any) -> str:
 
     Bytes are shown as text if they are UTF-8, and otherwise in hex.
     """
+    if _is_full.get():
+        try:
+            return repr(value.decode() if isinstance(value, bytes) else value)
+        except UnicodeDecodeError:  # Unlike hex, this lets a search find the text in a binary format.
+            return repr(value)
     if isinstance(value, bytes):
         # A UTF-8 character has up to 4 bytes. Truncation may split one, so errors are ignored in that case.
         max_bytes = 4 * _MAX_CHARACTERS
@@ -199,6 +211,8 @@ def _truncate(text: str, length: int) -> str:
 
 
 def _joined(parts: list[str]) -> str:
+    if _is_full.get():
+        return ", ".join(parts)
     omitted = len(parts) - _MAX_PARTS
     return ", ".join(parts[:_MAX_PARTS]) + (f", and {omitted} more" if omitted > 0 else "")
 

@@ -23,7 +23,7 @@ from .process import CtrlC
 _DASHES_PLACEHOLDER = "\0--"
 """A placeholder for ``--``. It cannot collide with a real argument, which never contains a NUL."""
 
-_UNIX_MODULES = ("serve", "dev", "offline", "data.check", "recover", "lock")
+_UNIX_MODULES = ("serve", "dev", "offline", "data.check", "data.rewind", "recover", "lock")
 """The modules of the commands that open a data directory, or that control a process group."""
 
 _Add = Callable[..., argparse.ArgumentParser]
@@ -706,10 +706,11 @@ def _add_offline(commands: Any) -> None:
         return command
 
     log = add("log", "offline:log", "print the log of a stopped server without modifying it")
-    log.add_argument(
-        "--first", type=_revision, default=1, metavar="ENTRY", help="index of the first entry to print"
-    )
+    log.add_argument("--first", type=_revision, metavar="ENTRY", help="index of the first entry to print")
     log.add_argument("--last", type=_revision, metavar="ENTRY", help="index of the last entry to print")
+    log.add_argument(
+        "--full", action="store_true", help="print whole commands, still escaped and on one line"
+    )
     check = add(
         "check",
         "data.check:check",
@@ -739,6 +740,29 @@ def _add_offline(commands: Any) -> None:
     )
     for command in (log, check):
         command.add_argument("--json", action="store_true", help="print JSON")
+    rewind = add(
+        "rewind", "data.rewind:rewind", "write a backup of the state before a log entry", ", or a copy"
+    )
+    rewind.add_argument("file", type=_path, metavar="FILE", help="destination, which must not exist")
+    rewind.add_argument(
+        "--before",
+        type=_revision,
+        required=True,
+        metavar="ENTRY",
+        help="index of the first entry to leave out",
+    )
+    rewind.add_argument(
+        "--fsm",
+        metavar="MODULE:CLASS",
+        help="the code that applied the entries, which must touch no live data; required unless DIR shows that it "
+        "holds the key-value store",
+    )
+    rewind.add_argument(
+        "--backup",
+        type=_path,
+        metavar="BASE",
+        help="an earlier backup of this cluster to start from, unless a snapshot is closer to the entry",
+    )
     recover = add(
         "recover",
         "recover:recover",
@@ -755,7 +779,7 @@ def _add_offline(commands: Any) -> None:
     recover.add_argument(
         "--no-copy", dest="copy", action="store_false", help="do not save a copy of the directory first"
     )
-    for command in (log, check, recover):
+    for command in (log, check, rewind, recover):
         for kind in ("log", "stable", "snapshot"):
             command.add_argument(
                 f"--{kind}-store",
@@ -765,7 +789,8 @@ def _add_offline(commands: Any) -> None:
                 f"path DIR/{kind}_store as a str, not a Path",
             )
     log._option_string_actions["--snapshot-store"].help = "ignored, because this command reads no snapshots"
-    # This abbreviation predates --log-store.
+    # These abbreviations predate --full and --log-store.
+    log._option_string_actions["--f"] = log._option_string_actions["--first"]
     log._option_string_actions["--l"] = log._option_string_actions["--last"]
 
 

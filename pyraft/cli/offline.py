@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -31,7 +32,7 @@ from .data.stores import ReadOnlyStore, default_snapshots, open_for_reading
 from .data.views import SnapshotView
 from .entries import appended_time, as_json, describe_entry
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
-from .output import print_out, print_streaming, printable
+from .output import print_out, print_safely, print_streaming, printable
 
 _READ_BYTES = 1 << 20
 
@@ -215,16 +216,29 @@ def log(options: Namespace) -> int:
     """Print the log entries, oldest first."""
     with exit_on_error(), ExitStack() as opened:
         store = open_for_reading(options, opened)
+        if options.full or (options.first, options.last) != (None, None):
+            _report_compacted(store, options.first or 1)
         if not options.json:
             print_out(f"{'ENTRY':>10}  {'TERM':>6}  {'APPENDED':20}  WHAT")
-        for entry in read_entries(store, options.first, options.last):
+        for entry in read_entries(store, options.first or 1, options.last):
             if options.json:
-                print_streaming(as_json(entry))
+                print_streaming(as_json(entry, options.full))
             else:
+                text = describe_entry(entry, options.full)
                 print_streaming(
-                    f"{entry.index:>10}  {entry.term:>6}  {appended_time(entry) or '-':20}  {describe_entry(entry)}"
+                    f"{entry.index:>10}  {entry.term:>6}  {appended_time(entry) or '-':20}  {text}"
                 )
     return SUCCESS
+
+
+def _report_compacted(store: ReadOnlyStore, first: int) -> None:
+    if not store.last_index():
+        print_safely("pyraft: the log is empty; any entries that it had have been compacted", sys.stderr)
+    elif first < store.first_index():
+        print_safely(
+            f"pyraft: the entries before {store.first_index()} have been compacted; another member may have more",
+            sys.stderr,
+        )
 
 
 def read_entries(store: ReadOnlyStore, first: int, last: int | None) -> Iterator[Log]:

@@ -26,6 +26,7 @@ QUICK = (
     "tests/integration/snapshots/test_snapshots.py",
     "tests/integration/transport/test_tcp_clusters.py",
     "tests/e2e/cli/test_offline.py",
+    "tests/e2e/cli/test_rewind.py",
     "tests/e2e/cli/test_writes.py",
     "tests/e2e/docs/test_readme.py",
     "tests/released/test_versioned_data.py",

@@ -38,7 +38,7 @@ from ..offline import (
 )
 from ..output import printable
 from .portability import python_dependent_idioms
-from .replay import Replay, cause_of, count_commands, has_sessions
+from .replay import Replay, cause_of, count_commands, has_sessions, load_state
 
 _REPEATING_LOGGERS = ("pyraft.store.domain.machine", "pyraft.core.apply.replay")
 """The loggers whose messages are also in the report."""
@@ -89,7 +89,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         ExitError: A state on disk cannot be copied.
     """
     report = CodeReport()
-    if not isinstance(fsm, Sessions) and has_sessions(state):
+    if not isinstance(fsm, Sessions) and (has_sessions(state.store) or _snapshot_has_sessions(state)):
         fsm = Sessions(fsm, store=True)  # The store has no effect unless the data enables it.
     with diverted_warnings(*_REPEATING_LOGGERS), ExitStack() as opened:
         try:
@@ -126,17 +126,7 @@ def check_code_on_backup(path: str, fsm: FSM) -> CodeReport:
         file.seek(0)
         meta, source = read_backup(file)
         try:
-            receiver, disk = capabilities_of(fsm).configuration_store, None
-            if (on_disk := disk_state(fsm)) is not None:
-                folder = opened.enter_context(TemporaryDirectory(prefix="pyraft-check-"))
-                disk = DiskFsm(ThreadRuntime(), on_disk, folder)
-                opened.callback(disk.close)
-                disk.open()
-            fsm.restore(source)
-            if receiver is not None:
-                receiver.store_configuration(meta.configuration_index, meta.configuration)
-            if disk is not None:
-                disk.commit(meta.index, meta.term, b"")
+            load_state(fsm, meta, source, opened)
         except Exception as error:
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise _cannot_copy(Path(path), error) from error
@@ -216,6 +206,13 @@ def _try_migration(fsm: FSM, report: CodeReport) -> None:
             report.failures.append(
                 f"cannot migrate from class version {current} to {latest}: {cause_of(error)}"
             )
+
+
+def _snapshot_has_sessions(state: StoppedServer) -> bool:
+    if state.newest is None:
+        return False
+    with state.snapshots.open(state.newest.id)[1] as source:
+        return has_table(source)
 
 
 def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool) -> FsmRunner:

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
+from typing import Any, BinaryIO
 
 from ..._results import ResultEncoder
+from ...core.apply.disk_fsm import DiskFsm
 from ...core.apply.fsm_runner import FsmRunner
 from ...errors import CommandFailedError, ConfigError, FSMFailedError, RaftError
-from ...fsm import UpdateNeededError, capabilities_of
+from ...fsm import FSM, UpdateNeededError, capabilities_of
 from ...futures import RaftFuture
 from ...log import Log, LogType
 from ...runtime import ThreadRuntime
+from ...snapshots.base import SnapshotMeta
 from ...store import Sessions, dispatch
 from ...store.calls import is_typed
 from ...store.codec import read_answer
 from ...store.extensions import MARK, Do, read_extension
 from ...store.formats.log_fit import KIND_FILE
-from ...store.formats.session_snapshot import has_table
 from ..entries import describe_entry
-from ..offline import StoppedServer, read_entries
+from ..offline import read_entries
+from .stores import ReadOnlyStore
 
 
 class Replay:
@@ -66,6 +69,12 @@ class Replay:
             if is_recorded:
                 self._batch_start = self._batch_start or entry.index
                 self._count_batch()
+
+    def finish(self) -> int | None:
+        """Compare the part of a batch at which the replay ends, and return the first differing index, if any."""
+        differing = self._runner.replay.compare_so_far(self._runner.applied.outcomes)
+        self._count_batch()
+        return differing
 
     def describe_count(self) -> str:
         """Say how many commands were compared, and name the first part that could not be."""
@@ -117,15 +126,28 @@ def count_commands(count: int) -> str:
     return f"{count} command{'s' * (count != 1)}"
 
 
-def has_sessions(state: StoppedServer) -> bool:
-    """Return whether the state machine ran inside ``Sessions``, as it does in a ``Server``."""
-    if Path(str(state.store.directory), KIND_FILE).exists():
+def load_state(fsm: FSM, meta: SnapshotMeta, source: BinaryIO | None, opened: ExitStack) -> DiskFsm | None:
+    """Restore ``source``, if any, into a new ``fsm``. Return its state on disk, which ``opened`` deletes."""
+    capabilities, disk = capabilities_of(fsm), None
+    if capabilities.disk is not None:
+        folder = opened.enter_context(TemporaryDirectory(prefix="pyraft-check-"))
+        disk = DiskFsm(ThreadRuntime(), capabilities.disk, folder)
+        opened.callback(disk.close)
+        disk.open()
+    if source is not None:
+        fsm.restore(source)
+        if capabilities.configuration_store is not None:
+            capabilities.configuration_store.store_configuration(meta.configuration_index, meta.configuration)
+        if disk is not None:
+            disk.commit(meta.index, meta.term, b"")
+    return disk
+
+
+def has_sessions(store: ReadOnlyStore) -> bool:
+    """Return whether the directory or its log shows that the state machine ran inside ``Sessions``."""
+    if Path(str(store.directory), KIND_FILE).exists():
         return True
-    if state.newest is not None:
-        with state.snapshots.open(state.newest.id)[1] as source:
-            if has_table(source):
-                return True
-    return any(entry.extensions.startswith(MARK) for entry in read_entries(state.store, 1, None))
+    return any(entry.extensions.startswith(MARK) for entry in read_entries(store, 1, None))
 
 
 def _is_own_command(entry: Log) -> bool:

@@ -184,6 +184,13 @@ class ReplayCheck:
         if differing := history.differences(frame.first - 1, last, frame.sums):
             self._found = (self._found or differing)[0], differing[-1]
 
+    def compare_so_far(self, history: OutcomeHistory) -> int | None:
+        """Return the first index that has differed in a replay that ends early, possibly within a batch."""
+        frame = self._next
+        if frame is not None and frame.entry_id == _entry_id(self._log.stored(frame.last)):
+            self._compare(history, frame, history.end)
+        return None if self._found is None else self._found[0]
+
     def has_frame_for(self, index: int) -> bool:
         """Return whether the record covers ``index``, which must be that of the next entry to apply."""
         return self._next is not None and self._next.first <= index
@@ -284,4 +291,4 @@ def _decode(data: bytes) -> Iterator[_Frame]:
         if crc32_holding_gil(data[start:end]).to_bytes(4) != data[end : end + 4] or first <= previous:
             return
         start, previous = end + 4, 0 if scheme == _REPORT else last
-        yield _Frame(scheme, first, last, entry_id, data[end - size : end], start)
+        yield _Frame(scheme, first, last, entry_id, bytes(data[end - size : end]), start)

@@ -17,6 +17,7 @@ from ..store import Store
 KIND_FILE = "fsm.kind"
 """The file in which a ``Server`` records whether it runs the ``Store`` or a custom state machine."""
 
+OR_RECOVER = ", or run `pyraft recover`, which needs no state machine"
 _ADD_SESSIONS = "Pass Sessions(fsm), with store=True if the server had that option"
 
 
@@ -24,8 +25,7 @@ def misfit(fsm: FSM, reason: str, advice: str = "Pass the state machine that the
     """Return the error for a state machine that cannot interpret the log."""
     name = type(fsm.fsm if isinstance(fsm, Sessions) else fsm).__name__
     return ConfigError(
-        f"{name} cannot interpret this server's log: {reason}. Nothing was changed. {advice}, or run "
-        "`pyraft recover`, which needs no state machine"
+        f"{name} cannot interpret this server's log: {reason}. Nothing was changed. {advice}{OR_RECOVER}"
     )
 
 

@@ -188,9 +188,10 @@ def read(
     return table, source
 
 
-def has_table(source: BinaryIO) -> bool:
-    """Read the start of a custom state machine's snapshot, and return whether it is a session table."""
-    return _read_up_to(source, len(MAGIC)) == MAGIC
+def has_table(source: BinaryIO, is_store: bool = False) -> bool:
+    """Read the start of a snapshot, and return whether it is a session table."""
+    first = _read_up_to(source, len(MAGIC))
+    return first == MAGIC or (is_store and first.startswith(_UPGRADE_NOTICE))
 
 
 def read_store(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:

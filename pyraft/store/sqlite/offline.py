@@ -10,9 +10,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ...errors import CorruptStoreError, StorageError
+from ..domain.machine import all_versions
 from .database import _WAL_HEADER_BYTES, find_corruption
-from .fsm import _CURRENT, _FILE
+from .fsm import _CURRENT, _FILE, _SCHEMA_KEY, SqliteFSM
 from .reader import read_only_uri
+from .statements import tokens
 from .writer import METADATA
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
@@ -23,7 +25,18 @@ _UNDEFINED = re.compile(
 )
 
 
-def read_stopped(directory: Path, *, verify: bool) -> dict[bytes, bytes] | None:
+def has_edited_schema(fsm: object, directory: Path) -> bool | None:
+    """Return whether ``fsm`` has another script than the one that created the database, or None if unknown."""
+    if not isinstance(fsm, SqliteFSM):
+        return False
+    try:
+        stored = (read_stopped(directory, verify=False, key_type="text") or {})[_SCHEMA_KEY.encode()]
+    except (StorageError, KeyError):
+        return None
+    return tokens(stored.decode(errors="replace")) != tokens(str(all_versions(fsm)[-1].schema))
+
+
+def read_stopped(directory: Path, *, verify: bool, key_type: str = "blob") -> dict[bytes, bytes] | None:
     """Return the metadata that ``SqliteFSM.open`` would return, or None if it cannot be determined.
 
     The result is None for the directory of another state machine, and for a database that SQLite must repair
@@ -31,6 +44,7 @@ def read_stopped(directory: Path, *, verify: bool) -> dict[bytes, bytes] | None:
 
     Args:
         verify: Whether to also check the structure of the entire database.
+        key_type: With "text", the rows that ``SqliteFSM`` keeps for itself are returned instead.
 
     Raises:
         CorruptStoreError: The database is corrupt.
@@ -44,9 +58,9 @@ def read_stopped(directory: Path, *, verify: bool) -> dict[bytes, bytes] | None:
             return {}
         has_frames = _may_have_frames(Path(f"{path}-wal"))
         if _size(Path(f"{path}-journal")) or (has_frames and not Path(f"{path}-shm").exists()):
-            return _read_copy(path, verify)
+            return _read_copy(path, verify, key_type)
         option = "readonly_shm=1" if has_frames else "immutable=1"
-        return _read(f"{read_only_uri(path.absolute())}&{option}", path, verify)
+        return _read(f"{read_only_uri(path.absolute())}&{option}", path, verify, key_type)
     except (OSError, sqlite3.Error) as error:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in _CORRUPT:
             raise CorruptStoreError(f"the database in {directory} is corrupt: {error}") from error
@@ -74,7 +88,7 @@ def _may_have_frames(wal: Path) -> bool:
     return int.from_bytes(header[:4]) in _WAL_MAGIC and int.from_bytes(header[8:12]) in _PAGE_SIZES
 
 
-def _read_copy(path: Path, verify: bool) -> dict[bytes, bytes] | None:
+def _read_copy(path: Path, verify: bool, key_type: str) -> dict[bytes, bytes] | None:
     """Read a temporary copy, in which SQLite can roll back a journal or create the index of a write-ahead log."""
     files = [file for end in ("", "-wal", "-journal") if _size(file := Path(f"{path}{end}"))]
     with TemporaryDirectory(prefix="pyraft-check-") as copy:
@@ -82,16 +96,17 @@ def _read_copy(path: Path, verify: bool) -> dict[bytes, bytes] | None:
             return None
         for file in files:
             shutil.copyfile(file, Path(copy, file.name))
-        return _read(Path(copy, path.name).absolute().as_uri(), path, verify)
+        return _read(Path(copy, path.name).absolute().as_uri(), path, verify, key_type)
 
 
-def _read(uri: str, path: Path, verify: bool) -> dict[bytes, bytes]:
+def _read(uri: str, path: Path, verify: bool, key_type: str) -> dict[bytes, bytes]:
     with closing(sqlite3.Connection(uri, uri=True)) as db:
         if verify:
             _verify(db, path)
         if not db.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (METADATA,)).fetchall():
             return {}
-        return dict(db.execute(f"SELECT key, value FROM {METADATA} WHERE typeof(key) = 'blob'"))  # noqa: S608
+        query = f"SELECT CAST(key AS BLOB), value FROM {METADATA} WHERE typeof(key) = ?"  # noqa: S608
+        return dict(db.execute(query, (key_type,)))
 
 
 def _verify(db: sqlite3.Connection, path: Path) -> None:

@@ -1,0 +1,300 @@
+"""The ``rewind`` command, which writes a backup of the state before a log entry.
+
+docs/design/snapshots-and-restore.md explains what it refuses, and what it cannot verify.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import ExitStack, redirect_stdout
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import BinaryIO, cast
+
+from ...core.apply.fsm_runner import FsmRunner
+from ...core.apply.outcomes import OutcomeHistory
+from ...core.apply.persist import persist, release_state
+from ...core.apply.replay import RecordFile
+from ...core.divergence_monitor import check_previous_stop
+from ...core.snapshot.startup import snapshot_position
+from ...core.state.node_log import NodeLog
+from ...core.state.node_state import load_hard_state
+from ...errors import REJOIN, ConfigError, RaftError, ReplicaDivergedError
+from ...fsm import FSM, FSMSnapshot, check_plain_methods, contains_sessions, disk_state
+from ...log import Log
+from ...logstore import InmemStore
+from ...recovery import STATE_FOLDER
+from ...runtime.threads import ThreadRuntime, new_thread_context
+from ...snapshots.backup_file import save_backup
+from ...snapshots.base import SnapshotMeta, SnapshotSink
+from ...store import Sessions, Store, dispatch
+from ...store.formats.log_fit import OR_RECOVER, check_entries, check_kind, recorded_kind
+from ...store.formats.session_snapshot import has_table
+from ..backup import _check_target, _describe
+from ..entries import appended_time, describe_entry
+from ..exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
+from ..offline import exit_error, read_entries
+from ..output import ProgressLine, print_out, print_safely, printable
+from ..serve import create_fsm
+from .code_check import diverted_warnings
+from .history import History, Start
+from .replay import Replay, cause_of, count_commands, has_sessions, load_state
+from .stores import ReadOnlyStore, open_for_reading, open_snapshots
+
+
+def rewind(options: Namespace) -> int:
+    """Write the backup. Exit with 1 if the entry cannot be reached, and with 5 if the state would be wrong."""
+    _check_new_file(options.file, options.directory)
+    try:
+        # Whatever the application prints must not mix with the report.
+        with redirect_stdout(sys.stderr), ExitStack() as opened:
+            report = _rewind(options, opened)
+    except RaftError as error:
+        failure = exit_error(error)  # Its advice for a server that cannot start would destroy this log.
+        text = str(failure).replace(REJOIN, "Try another member").replace(OR_RECOVER, "")
+        raise ExitError(failure.code, text) from error
+    except OSError as error:
+        raise ExitError(NEGATIVE, printable(f"{error}. No file was written")) from error
+    for line in report:
+        print_out(printable(line))
+    return SUCCESS
+
+
+def _rewind(options: Namespace, opened: ExitStack) -> list[str]:
+    store, before = open_for_reading(options, opened), options.before
+    fsm = _create_fsm(options, store)
+    history = History(store, open_snapshots(options, opened), _warn)
+    base = None if options.backup is None else history.add_backup(options.backup)
+    start = history.newest_start(before)
+    if base is not None and base.meta.index >= before:
+        _warn(f"{base.name} was not used, because it already includes entry {before}")
+    fsm = _fit(fsm, store, start, before)
+    opened.enter_context(diverted_warnings("pyraft.core.apply.replay"))
+    differences = opened.enter_context(diverted_warnings("pyraft.store.domain.machine"))
+    runner = _load(fsm, store, start, before, opened)
+    _warn_of_member(store, runner, history, before)
+    context = new_thread_context()
+    replay = context.run(_replay, store, runner, before)
+    for text in dict.fromkeys(differences):
+        _warn(f"this may not be the code that applied the entries, so the state may be wrong: {text}")
+    meta = context.run(_save, runner, options.file)
+    describe = partial(_describe_index, store, history)
+    return [
+        f"started from {start.name}"
+        + (f", which ends at {describe(start.meta.index)}" if start.open else ""),
+        f"last included: {describe(meta.index)}",
+        f"first left out: {describe(before)}",
+        replay.describe_count(),
+        f"{options.file}: {_describe(meta)}; synced to disk",
+    ]
+
+
+def _check_new_file(path: str, directory: str) -> None:
+    if os.path.lexists(path):
+        raise ExitError(
+            USAGE, printable(f"{path} already exists, and is never overwritten. Use another name")
+        )
+    if Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory)):
+        raise ExitError(
+            USAGE, printable(f"{path} is inside {directory}, which must not change. Use another place")
+        )
+    _check_target(path)
+
+
+def _create_fsm(options: Namespace, store: ReadOnlyStore) -> FSM:
+    if options.fsm is None and recorded_kind(options.directory) != b"store":
+        raise ConfigError(
+            f"{options.directory} does not show that it holds the key-value store. Pass the state machine that "
+            "applied its entries as --fsm MODULE:CLASS"
+        )
+    fsm = Store() if options.fsm is None else create_fsm(options.fsm)
+    check_plain_methods(fsm)
+    if load_hard_state(store).is_on_disk and disk_state(fsm) is None:
+        raise ConfigError(
+            f"this member keeps its state on disk, but {type(fsm).__name__} is not an OnDiskFSM. Correct --fsm"
+        )
+    return fsm
+
+
+def _fit(fsm: FSM, store: ReadOnlyStore, start: Start, before: int) -> FSM:
+    """Return ``fsm`` with the sessions that the member had. Raise ConfigError if it is the wrong class."""
+    if not contains_sessions(fsm) and (_starts_with_sessions(start, fsm) or has_sessions(store)):
+        fsm = Sessions(fsm, store=True)  # The store has no effect unless the data enables it.
+    check_kind(fsm, str(store.directory))
+    entries = read_entries(store, start.meta.index + 1, before - 1)
+    if not check_entries(fsm, entries, is_only_evidence=False):
+        if start.open is None:  # Only the whole log shows whether the class accepts none of the commands.
+            check_entries(fsm, read_entries(store, 1, None), is_only_evidence=True)
+        _warn(
+            "the state machine does not accept every entry. Check that --fsm names the class that the member ran"
+        )
+    if start.open is None and disk_state(fsm) is not None:
+        _check_schema(fsm, Path(str(store.directory), STATE_FOLDER))
+    return fsm
+
+
+def _starts_with_sessions(start: Start, fsm: FSM) -> bool:
+    if start.open is None:
+        return False
+    with start.open() as source:
+        return has_table(source, is_store=dispatch.is_store(fsm))
+
+
+def _check_schema(fsm: FSM, directory: Path) -> None:
+    """Refuse an edited ``SqliteFSM.schema``. It would create the new database, and no outcome need show that."""
+    from ...store.sqlite.offline import (
+        has_edited_schema,
+    )  # Import late: other directories do not need SQLite.
+
+    is_edited = has_edited_schema(dispatch._unwrap(fsm), directory)
+    if is_edited is None:
+        _warn(f"the schema was not verified, because the database in {directory} is missing or unreadable")
+    elif is_edited:
+        raise ExitError(
+            CORRUPT,
+            "the schema differs from the one that created this member's database, so no entry can be reached "
+            "from the empty state. No file was written. Pass the class with the original schema, or use --backup",
+        )
+
+
+class _MappedRecord(RecordFile):
+    """A record that is not copied into memory, because it grows with the log. Its server must be stopped."""
+
+    def read(self) -> bytes:
+        if not self._path.exists() or not self._path.stat().st_size:
+            return b""
+        with self._path.open("rb") as file:
+            return cast(bytes, memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
+
+
+def _load(fsm: FSM, store: ReadOnlyStore, start: Start, before: int, opened: ExitStack) -> FsmRunner:
+    """Return a runner whose state machine has the state of ``start``."""
+    meta = start.meta
+    # The log need not continue from a start that is itself the wanted state.
+    log = NodeLog(store if meta.index + 1 < before else InmemStore(), snapshot_position(meta), meta.lineage)
+    try:
+        disk = load_state(
+            fsm, meta, None if start.open is None else opened.enter_context(start.open()), opened
+        )
+    except Exception as error:
+        advice = "Check --fsm, and that TMPDIR has room for a state on disk"
+        text = f"cannot load {start.name}: {cause_of(error)}. No file was written. {advice}"
+        raise ExitError(NEGATIVE, printable(text)) from error
+    record = _MappedRecord(str(store.directory))
+    runner = FsmRunner.for_replay(ThreadRuntime(), store.server_id or "", fsm, log, meta, disk, record=record)
+    # At a restart, a class may skip the entries that its own database has. Here, that would be a wrong state.
+    runner.applied.adopt_outcomes(OutcomeHistory(runner.applied.outcomes.scheme, meta.index))
+    return runner
+
+
+def _warn_of_member(store: ReadOnlyStore, runner: FsmRunner, history: History, before: int) -> None:
+    """Warn if this member's history may not be that of the cluster. Call this before the replay."""
+    committed = max(history.committed, runner.replay.committed_index(), runner.applied.index)
+    if committed < before - 1:
+        _warn(
+            f"entries {committed + 1} to {before - 1} are not known to be committed, so the cluster may never have "
+            "applied them. Prefer the log of another member. A custom log store may not save its commit index"
+        )
+    if runner.replay.changed is not None and runner.replay.changed[0] <= runner.applied.index:
+        _warn(
+            "this member has reported a changed replay, so its snapshots may be wrong. Prefer another member"
+        )
+    try:
+        check_previous_stop(store)
+    except ReplicaDivergedError:
+        _warn(
+            "this member has stopped as diverged, so its snapshots and outcomes may differ from the others'"
+        )
+
+
+def _replay(store: ReadOnlyStore, runner: FsmRunner, before: int) -> Replay:
+    replay, first = Replay(runner), runner.applied.index + 1
+    with ProgressLine("rewind", before - first, "{:,} entries".format) as progress:
+        replay.apply(_counted(read_entries(store, first, before - 1), progress))
+    differing = replay.finish()
+    if differing is not None or runner.applied.index != before - 1:
+        reason = replay.failure or f"ends at a gap after entry {runner.applied.index}"
+        if differing is not None:
+            reason = f"differs from the original run at entry {differing} ({describe_entry(store.get_log(differing))})"
+        raise ExitError(
+            CORRUPT,
+            printable(
+                f"the replay {reason}. No file was written. From this start and with this code, --before can reach "
+                f"entries {first} to {differing or runner.applied.index + 1}. Pass the code that applied the "
+                "entries, and check any --backup; see docs/operations/undo-a-bad-write.md"
+            ),
+        )
+    if rest := replay.commands - replay.compared:
+        _warn(
+            f"the outcome of {count_commands(rest)} could not be compared with the original run. The state is right "
+            "only if this is the code that applied the entries, and it touches no live data"
+        )
+    return replay
+
+
+def _counted(entries: Iterator[Log], progress: ProgressLine) -> Iterator[Log]:
+    for entry in entries:
+        yield entry
+        progress.add(1)
+
+
+class _Spool(SnapshotSink):
+    """A sink for the temporary copy of a state, whose size must be known before a backup can begin."""
+
+    id = "rewind"
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+
+    def write(self, data: bytes) -> int:
+        return self._file.write(data)
+
+    def close(self) -> None:
+        pass
+
+    def cancel(self) -> None:
+        self._file.close()  # The partial state can then no longer be read.
+
+
+def _save(runner: FsmRunner, path: str) -> SnapshotMeta:
+    with TemporaryFile(dir=os.path.dirname(os.path.abspath(path))) as spool, ExitStack() as undo:
+        size, at = _write_state(runner.capabilities.fsm, spool), runner.applied
+        meta = SnapshotMeta("", at.index, at.term, at.configuration, at.configuration_index, size)
+        Path(path).touch(exist_ok=False)  # Another process may have taken the name during the replay.
+        undo.callback(os.unlink, path)
+        with ProgressLine("write", size) as progress:
+            save_backup(meta, progress.wrap(spool), path)
+        undo.pop_all()
+    return meta
+
+
+def _write_state(fsm: FSM, spool: BinaryIO) -> int:
+    """Write a snapshot to ``spool``, return to its start, and return its size."""
+    state: FSMSnapshot | bytes = b""
+    try:
+        state = fsm.snapshot()
+        with ProgressLine("snapshot", 0) as progress:
+            size = new_thread_context().run(persist, state, _Spool(spool), progress.add)
+        spool.seek(0)
+    except (Exception, SystemExit) as error:
+        text = f"failed to take a snapshot of the state: {error!r}. No file was written"
+        raise ExitError(NEGATIVE, printable(text)) from error
+    finally:
+        release_state(state)
+    return size
+
+
+def _describe_index(store: ReadOnlyStore, history: History, index: int) -> str:
+    if index not in history.entries:
+        return f"entry {index} (not in this log)"
+    entry = store.get_log(index)
+    return f"entry {index} ({appended_time(entry) or 'time unknown'}, {describe_entry(entry)})"
+
+
+def _warn(text: str) -> None:
+    print_safely(printable(f"pyraft: warning: {text}"), sys.stderr)
