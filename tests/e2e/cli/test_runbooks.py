@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -22,7 +23,7 @@ from tests.support.http_clusters import agreed_leader
 from tests.support.markdown import blocks_of
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
-from tests.support.serve_processes import STABLE_OPTIONS, is_ready
+from tests.support.serve_processes import STABLE_OPTIONS, is_ready, run_cli
 
 PAGES = {
     "backup-and-restore.md": {},
@@ -159,6 +160,31 @@ def test_runbook_commands_print_the_documented_output(page, tmp_path, monkeypatc
     with practice_cluster(runner, monkeypatch):
         # The tests of custom stores run the remaining block.
         follow([block for block in blocks(page) if "--log-store" not in block.code], runner, capsys)
+
+
+@pytest.mark.slow
+def test_a_bad_write_is_undone_from_the_copy_of_a_frozen_follower(tmp_path, monkeypatch, capsys):
+    def copy_from(directory):
+        variables = {"PID": str(runner.servers[id].pid), "DIR": directory}
+        code = subprocess.run(["sh", "-c", freeze.code], env=os.environ | variables).returncode
+        runner.settle()  # The follower has been resumed.
+        return code
+
+    runner = ProcessRunner(tmp_path, {})
+    mistake, freeze, *steps = blocks("undo-a-bad-write.md")
+    with practice_cluster(runner, monkeypatch):
+        follow([mistake], runner, capsys)
+        id = "n2" if json.loads(run_cli(["status", "--json"], {})[1])["leader"] == "n1" else "n1"
+        assert copy_from("missing")
+        os.rmdir("saved")
+        assert not copy_from(f"data/{id}")
+        entry = re.search(r"(\d+) .* = '0'", run_cli(["log", "saved", "--full"], {})[1])[1]
+        capsys.readouterr()
+        steps = [
+            SimpleNamespace(language=each.language, code=each.code.replace("$ENTRY", entry)) for each in steps
+        ]
+        follow(steps, runner, capsys)
+        assert [run_cli(["get", key], {}) for key in ("price/tea", "order/1")] == [(0, "3"), (1, "")]
 
 
 @contextmanager
