@@ -65,6 +65,7 @@ def newcomer(stage: Stage, leader: SimServer, rng: Random) -> None:
 def bootstrap(stage: Stage, rng: Random) -> None:
     """Wipe all servers, then crash one of them while it runs ``bootstrap_cluster``."""
     cluster = stage.cluster
+    _stop_all(stage)
     for server in cluster.servers.values():
         cluster.renew(server)
     server = rng.choice(stage.voters())
@@ -83,6 +84,7 @@ def bootstrap(stage: Stage, rng: Random) -> None:
 def arrival(stage: Stage, rng: Random) -> None:
     """Wipe all servers, start them with the initial configuration, and crash each one during bootstrap."""
     cluster = stage.cluster
+    _stop_all(stage)
     for server in cluster.servers.values():
         cluster.renew(server)
         cluster.wipe(server)
@@ -93,6 +95,12 @@ def arrival(stage: Stage, rng: Random) -> None:
     ]
     for task in tasks:
         task.join()
+
+
+def _stop_all(stage: Stage) -> None:
+    """Stop the old cluster at once. Renewing a server takes time, in which the others could elect a leader."""
+    for server in stage.cluster.servers.values():
+        stage.cluster.crash(server, power_loss=True)
 
 
 def _start_and_interrupt(stage: Stage, server: SimServer, step: int) -> None:
