@@ -68,10 +68,10 @@ class WriteScript(SimCluster):
 
     _has_builtin_fsm = True  # This avoids real threads, which are slower.
 
-    def __init__(self, size=3, timeout=20.0, pre_vote=False, **settings):
+    def __init__(self, size=3, timeout=20.0, pre_vote=False, fsm=Journal, **settings):
         self._rules, self._received, self._writes, self._side = [], [], [], set()
         timers = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], timeout)
-        super().__init__(size, 1, Journal, Config(pre_vote=pre_vote, **timers, **settings))
+        super().__init__(size, 1, fsm, Config(pre_vote=pre_vote, **timers, **settings))
         self.network.is_tampered_with = True
         self.elect(self.servers["n1"])
         self.until(lambda: all(server.raft.applied_index == 2 for server in self.servers.values()))
@@ -170,13 +170,18 @@ class WriteScript(SimCluster):
 
     # -- writes --
 
+    def submit(self, server, command, forward=False, timeout=None):
+        """Submit a command that ``finish`` will audit, and return its future at once."""
+        future = server.raft.apply(command, timeout, forward=forward)
+        self._writes.append((server, command, future))
+        return future
+
     def write(self, server, *commands, forward=False, timeout=None):
         """Submit ``commands`` together, let a moment pass, and return the future of the last one."""
         # A server that is frozen takes the commands as one batch.
         self.freeze(server)
         for command in commands:
-            future = server.raft.apply(command, timeout, forward=forward)
-            self._writes.append((server, command, future))
+            future = self.submit(server, command, forward, timeout)
         self.thaw(server)
         self.run(MOMENT)
         return future
