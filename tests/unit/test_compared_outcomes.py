@@ -64,6 +64,9 @@ def test_only_whole_outcomes_count_and_the_first_other_type_is_named(tmp_path, c
     data = b"plain", name.encode(), b"raises", b"Receipt", b"plain"
     if is_remote:
         write(tmp_path, lambda: Sessions(Versioned()), *data, extensions=extensions.do())
+        write(
+            tmp_path, lambda: Sessions(Versioned()), b"plain", extensions=extensions.do(99, 1, 1)
+        )  # no session
     else:
         write(tmp_path, Versioned, *data)
     report = check(capsys, tmp_path, "Versioned", 3)

@@ -19,7 +19,7 @@ from ...runtime import ThreadRuntime
 from ...snapshots.base import SnapshotMeta
 from ...store import Sessions, dispatch
 from ...store.calls import is_typed
-from ...store.codec import read_answer
+from ...store.codec import read_answer, was_not_admitted
 from ...store.extensions import MARK, Do, read_extension
 from ...store.formats.log_fit import KIND_FILE
 from ..entries import describe_entry
@@ -61,6 +61,8 @@ class Replay:
             except RaftError as error:
                 self.failure = f"stops at entry {entry.index} ({describe_entry(entry)}): {cause_of(error)}"
                 return
+            if future is not None and self._was_not_admitted(entry, future):
+                is_own, future = False, None
             self.commands += is_own
             if future is not None:
                 omitted = self._omitted_part(entry, future)
@@ -90,10 +92,19 @@ class Replay:
             self.compared += self._batch_commands
             self._batch_start = self._batch_commands = 0
 
+    def _is_remote(self, entry: Log) -> bool:
+        return self._has_sessions and entry.extensions.startswith(MARK)
+
+    def _was_not_admitted(self, entry: Log, future: RaftFuture[Any]) -> bool:
+        """Return whether a session refused the command, so that its outcome says nothing about the class."""
+        if not self._is_remote(entry) or future.exception() is not None:
+            return False
+        return isinstance(result := future.result(), bytes) and was_not_admitted(result)
+
     def _omitted_part(self, entry: Log, future: RaftFuture[Any]) -> str | None:
         """Describe what the record leaves out of a command's outcome, or return None if it has all of it."""
         encoder, has_raised = self._inner.encode_result, future.exception() is not None
-        is_remote = self._has_sessions and entry.extensions.startswith(MARK)
+        is_remote = self._is_remote(entry)
         if encoder is None and not is_remote:
             return "the results of a class that is not a VersionedFSM"
         if has_raised:

@@ -87,7 +87,7 @@ def _rewind(options: Namespace, opened: ExitStack) -> list[str]:
     return [
         f"started from {start.name}"
         + (f", which ends at {describe(start.meta.index)}" if start.open else ""),
-        f"last included: {describe(meta.index)}",
+        f"last included: {describe(meta.index) if meta.index else 'no entry'}",
         f"first left out: {describe(before)}",
         replay.describe_count(),
         f"{options.file}: {_describe(meta)}; synced to disk",
@@ -177,12 +177,18 @@ def _load(fsm: FSM, store: ReadOnlyStore, start: Start, before: int, opened: Exi
     meta = start.meta
     # The log need not continue from a start that is itself the wanted state.
     log = NodeLog(store if meta.index + 1 < before else InmemStore(), snapshot_position(meta), meta.lineage)
+    log.checksum.reset(
+        log.last, b""
+    )  # Each commit of a state on disk would otherwise reread entries for its mark.
     try:
         disk = load_state(
             fsm, meta, None if start.open is None else opened.enter_context(start.open()), opened
         )
     except Exception as error:
-        advice = "Check --fsm, and that TMPDIR has room for a state on disk"
+        advice = (
+            "Check --fsm, and that TMPDIR has room for a state on disk. To start from an older state, remove a "
+            "snapshot from a copy of the directory, or change --backup"
+        )
         text = f"cannot load {start.name}: {cause_of(error)}. No file was written. {advice}"
         raise ExitError(NEGATIVE, printable(text)) from error
     record = _MappedRecord(str(store.directory))

@@ -184,6 +184,13 @@ def test_it_starts_from_the_newest_state_before_the_entry(rewind):
         assert rewind(before, code=1).endswith("can reach: 1 to 7\n")
 
 
+def test_the_state_before_the_first_entry_can_be_restored(rewind):
+    run(b"1")
+    assert "last included: no entry" in rewind(1)[1]
+    run("restore out", b"10", "backup restored")
+    assert rewind(check_backup("restored").index + 1)[0] == b"10"
+
+
 def test_a_restore_leaves_a_gap_that_no_backup_crosses(rewind):
     run(b"1", "backup base", b"10", "backup last", "restore base", b"100")
     assert rewind(8, "Total", "--backup", "last")[0] == b"101"
