@@ -236,7 +236,7 @@ def _report_compacted(store: ReadOnlyStore, first: int) -> None:
         print_safely("pyraft: the log is empty; any entries that it had have been compacted", sys.stderr)
     elif first < store.first_index():
         print_safely(
-            f"pyraft: the entries before {store.first_index()} have been compacted; another member may have more",
+            f"pyraft: the entries before {store.first_index()} have been compacted, or replaced by a restore",
             sys.stderr,
         )
 

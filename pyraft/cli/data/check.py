@@ -122,11 +122,16 @@ def _report_code(options: Namespace, test: Callable[[], CodeReport], fields: dic
         for line in [*report.checked, *map(_describe_verdict, verdicts), *notes]:
             print_out(printable(f"{options.fsm}: {line}"))
     if not failures and report.compared_commands < (options.min_compared or 0):
+        advice = (
+            "Only recorded outcomes count, and those of your own FSM only if it is a VersionedFSM with plain results"
+            if report.compared_commands < report.replayed_commands
+            else "Check a member that has more commands after its last snapshot. A backup, a state on disk and a "
+            "cleanly stopped Server normally have none"
+        )
         raise ExitError(
             NEGATIVE,
             f"the whole outcome of {count_commands(report.compared_commands)} was compared, but --min-compared is "
-            f"{options.min_compared}. Check a member that has more commands after its last snapshot. Your own "
-            "state machine must be a VersionedFSM that returns plain values",
+            f"{options.min_compared}. {advice}",
         )
     return CORRUPT if failures else SUCCESS
 

@@ -126,9 +126,10 @@ class History:
         if self.entries:
             log = f"has entries {self.entries[0]} to {self.entries[-1]}"
             if self.entries.start <= before <= self.entries.stop:
-                advice += (
-                    f", or pass --backup with a backup that ends at an entry from {self.entries.start - 1} to "
-                    f"{before - 1}. It must be from after the last restore, which leaves a gap"
+                advice = (
+                    f"No snapshot or given backup ends at an entry from {self.entries.start - 1} to {before - 1}, "
+                    "so pass --backup with one that does. An older backup can work with another member's longer "
+                    "log, but never across a restore"
                 )
         raise self.refusal(NEGATIVE, f"cannot reach the state before entry {before}: the log {log}. {advice}")
 
@@ -144,7 +145,7 @@ class History:
         listed = ", ".join(
             f"{first} to {last}" if first < last else str(last) for last, first in spans.items()
         )
-        reachable = f"The entries that --before can reach: {listed or 'none'}"
+        reachable = f"The indexes that --before can reach: {listed or 'none'}"
         return ExitError(code, printable(f"{reason}. No file was written. {reachable}"))
 
 
