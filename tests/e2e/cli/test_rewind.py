@@ -33,6 +33,7 @@ from pyraft.snapshots.backup_file import check_backup, read_backup, save_backup
 from pyraft.store import SqliteFSM, commands, extensions
 from pyraft.store.calls import encode_call
 from pyraft.store.domain.machine import manifest_of
+from pyraft.testing.sim_kv import OnDiskKvFsm, encode_command
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config, eventually
 from tests.support.offline_commands import directory_state, pyraft
@@ -121,6 +122,14 @@ class Dollars(Euros):
 
 class Reformatted(Euros):
     schema = Euros.schema.replace("(", "( -- a comment\n") + ";"
+
+
+class Executes(SqliteFSM):
+    @command
+    def sell(self) -> None: ...
+
+    def execute(self, log):
+        return 1
 
 
 SELL = encode_call(Euros.sell)
@@ -249,18 +258,21 @@ def test_wrong_code_is_refused_from_the_first_entry_that_shows_it(rewind, fsm, i
         os.remove("n1/outcomes")
         run()
         assert next(_decode(Path("n1/outcomes").read_bytes())).last > 5
-    assert "can reach entries 1 to 4" in rewind(5, fsm, code=5)
+    error = rewind(5, fsm, code=5)
+    assert "at entry 4 (command '100')" in error and "can reach entries 1 to 4" in error
     assert "1 of 1 command" in rewind(4, fsm)[1]
 
 
-@pytest.mark.parametrize("change", ["trimmed", "emptied", "moved", "foreign"])
+@pytest.mark.parametrize("change", ["trimmed", "emptied", "deleted", "moved", "foreign"])
 def test_what_was_not_compared_gets_a_warning(rewind, change):
-    run(b"100", b"1")
+    run(b"100", b"1", b"1", b"1")
     data = (record := Path("n1/outcomes")).read_bytes()
     if change == "moved":
         Path("n1/fsm.kind").write_text("custom")
-    elif change == "foreign":
-        run(b"1", b"1", directory="other")
+    elif change == "deleted":
+        record.unlink()
+    elif change == "foreign":  # Its first batch reaches past the entry.
+        run(*[b"1"] * 4, directory="other")
         os.remove("other/outcomes")
         run(directory="other")
         os.rename("other/outcomes", record)
@@ -268,6 +280,11 @@ def test_what_was_not_compared_gets_a_warning(rewind, change):
         record.write_bytes(data[[*_decode(data)][-2].end :] if change == "trimmed" else b"")
     _, report, warnings = rewind(4, "Capped")
     assert "0 of 1 command" in report and "could not be compared" in warnings
+
+
+def test_a_result_of_execute_does_not_count_as_compared(rewind):
+    run(b"1", SELL, fsm=Executes)
+    assert "1 of 2 commands" in rewind(5, "Executes")[1]
 
 
 def test_a_class_that_keeps_its_own_data_is_warned_of_or_refused(rewind):
@@ -301,6 +318,27 @@ def test_the_directory_of_another_class_is_not_taken_for_the_store(rewind):
     run(b"1")
     assert "--fsm MODULE:CLASS" in rewind(4, None, code=2)
     assert "accepts none of the commands" in rewind(4, "Store", code=2)
+
+
+def test_a_servers_store_needs_no_class_and_can_be_exported(rewind, capsys):
+    with Server("n1", clients="127.0.0.1:0", **options(Store)) as server, server.client() as client:
+        client.put("key", b"right").result(WAIT_TIMEOUT)
+        before = client.put("key", b"wrong").result(WAIT_TIMEOUT)
+    rewind(before, None)
+    assert json.loads(pyraft(capsys, "export", "--backup", "out").out)["value"] == "right"
+
+
+def test_a_custom_snapshot_that_is_cut_short_is_skipped(rewind):
+    run(b"12", "snapshot")
+    with patch.object(FileSnapshotStore, "open", lambda *_: (None, io.BytesIO(b"1"))):
+        assert rewind(4)[0] == b"12"
+
+
+def test_a_base_at_the_entry_needs_no_log(rewind):
+    run(encode_command("k", ("put", "kept")), "backup base", fsm=OnDiskKvFsm)
+    with closing(LMDBStore("n1")) as store:
+        store.delete_range(1, 3)
+    assert rewind(4, "OnDiskKvFsm", "--backup", "base")[0] == b'{"k": "kept"}'
 
 
 def test_a_store_keeps_its_sessions_if_only_the_snapshot_shows_them(rewind):
@@ -407,6 +445,7 @@ def test_the_full_log_has_whole_commands_on_one_line(capsys):
     assert "caf" not in default.out and not default.err
     lines = pyraft(capsys, "log", "n1", "--full").out.splitlines()[1:]
     assert ["caf" in line and line.isprintable() for line in lines] == [True] * 4
+    assert "café" in lines[0]
     objects = pyraft(capsys, "log", "n1", "--full", "--json").out.splitlines()
     assert all(line.endswith(json.loads(each)["text"]) for line, each in zip(lines, objects, strict=True))
     for flags in ["--first", 2], ["--last", 1], ["--full"], ["--f", 3]:
