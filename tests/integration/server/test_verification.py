@@ -123,7 +123,8 @@ def test_a_changed_replay_is_reported_until_it_is_accepted(tmp_path, capsys):
 
         start(stack, tmp_path, Shouted, ["n3"])[0].raft.read_index(WAIT_TIMEOUT).result()
         eventually(lambda: run("status")[0] == 5, "n3 reports its own replay")
-        assert run("verify", "--accept-replay") == (0, "accepted on n1, n2, n3\n")
+        code, text = run("verify", "--accept-replay")
+        assert code == 0 and text.startswith("accepted on n1, n2, n3\n") and "compared nothing" in text
         assert run("status")[0] == 0
 
 
