@@ -30,6 +30,8 @@ PROJECT = Path(__file__).resolve().parent.parent
 INPUTS = [PROJECT / "setup.cfg", PROJECT / "pyproject.toml", *Path(__file__).parent.glob("make_env.*")]
 STAMPS = {"demo": ".runs", "everything": ".installed", "lowest": ".lowest", "integrations": ".integrations"}
 UV = os.environ.get("INSTALL_WITH_UV")
+LOCK = ".make-lock" if UV else ".lock"
+"""uv locks ``.lock`` itself, and would wait five minutes for this script to release it."""
 MARKER = ".created-by-pyraft"
 """Marks a directory that was new or empty. A stamp does not prove that, because a user's environment gets one too."""
 VENV_CONTENTS = ("bin", "include", "lib", "lib64", "pyvenv.cfg")
@@ -40,14 +42,14 @@ TEST_TOOLS = ("greenlet", "hypothesis", "pytest")
 def main(venv: Path, stage: str = "everything") -> None:
     python = venv / "bin" / "python"
     venv.mkdir(parents=True, exist_ok=True)
-    if all(path.name == ".lock" for path in venv.iterdir()):
+    if all(path.name == LOCK for path in venv.iterdir()):
         (venv / MARKER).touch()
     if not (may_repair(venv) or is_usable(python)):
         sys.exit(
             f"cannot use {venv.absolute()}: it is neither empty nor a working virtual environment with pip. "
             "Move it away, or set VENV (or LOWEST_VENV, INTEGRATIONS_VENV) to a new directory"
         )
-    with (venv / ".lock").open("a") as lock:
+    with (venv / LOCK).open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         stamp = venv / STAMPS[stage]
         if stamp.exists() and all(stamp.stat().st_mtime >= path.stat().st_mtime for path in INPUTS):

@@ -28,6 +28,15 @@ def run(checkout, *command, **variables):
     return subprocess.run(command, cwd=checkout, env=environ, capture_output=True, text=True, timeout=120)
 
 
+def test_uv_finds_its_own_lock_free(checkout):
+    (uv := checkout / "uv").write_text(
+        f"#!{sys.executable}\nimport fcntl\nfcntl.flock(open('env/.lock', 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)\n"
+    )
+    uv.chmod(0o755)
+    done = run(checkout, "make", "env", "VENV=env", INSTALL_WITH_UV=str(uv))
+    assert done.returncode == 0, done.stderr
+
+
 def write(folder, *names):
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
