@@ -63,6 +63,30 @@ def test_write_is_atomic():
     assert store.page().entries == [Entry("a", b"9", 9)]
 
 
+@pytest.mark.parametrize("obstacle", [None, "revision", "missing key", "existing key", "size", "no session"])
+@pytest.mark.parametrize("position", [0, 1, 2])
+@pytest.mark.parametrize("shares_batch", [False, True])
+def test_write_changes_all_keys_or_none_whichever_key_fails(obstacle, position, shares_batch):
+    puts, expect = dict.fromkeys("abc", b"new"), dict.fromkeys("abc", 1)
+    key, old = "abc"[position], dict.fromkeys("abcd", b"old")
+    if obstacle == "missing key":
+        del old[key]
+    elif obstacle == "size":
+        puts[key] = bytes(2000)
+    expect[key] = {"revision": 2, "existing key": 0}.get(obstacle, 1)
+    batch = write(old), write(puts, ["d"], expect, bound=obstacle == "no session")
+    store = Store()
+    store.set_limit("store_bytes", 2000)
+
+    if not shares_batch:
+        feed(store, batch[0], first=1)
+    *_, result = feed(store, *batch, first=1) if shares_batch else feed(store, batch[1], first=2)
+
+    assert isinstance(result, Exception) == bool(obstacle)
+    values, revision = (old, 1) if obstacle else (puts, 2)
+    assert store.page().entries == [Entry(key, value, revision) for key, value in values.items()]
+
+
 def test_delete_result_shows_whether_key_existed():
     store = Store()
     feed(store, write({"a": b"1"}), first=1)

@@ -1,0 +1,59 @@
+"""A read with ``max_age`` misses at most the writes of that many seconds, and needs no quorum within them.
+
+| Dimension | Cases |
+|---|---|
+| The reader | a leader that is then deposed, or a follower that is then cut off |
+| Its latest confirmation | prompt, late, or followed by one that failed |
+| The time since then | on both sides of ``max_age``, with the machine running or suspended |
+"""
+
+from math import inf
+
+import pytest
+
+from pyraft.server import Gateway
+from tests.support.write_scripts import MOMENT, WriteScript
+
+AGE = 2.0
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+@pytest.mark.parametrize("confirmation", ["prompt", "late", "failed"])
+@pytest.mark.parametrize("id", ["n1", "n2"], ids=["leader", "follower"])
+def test_a_state_is_served_without_a_quorum_only_if_it_is_recent_enough(id, confirmation, is_suspended):
+    def is_served(max_age, seen=0):
+        return gateway.refresh(max_age, MOMENT, seen).exception(5) is None
+
+    with WriteScript() as (script, n1, _, n3):
+        reader = script.servers[id]
+        gateway = Gateway(reader.raft, reader.fsm, runtime=reader.raft._runtime)
+        if confirmation == "late":
+            script.scheduler.hold("fsm", lambda task: task.name.endswith(f"{id}-fsm"))
+        script.write(n1, b"old")
+        first = gateway.refresh()
+        script.run(MOMENT)
+        assert first.done() == (confirmation != "late")
+        script.isolate(reader)
+        if reader is n1:
+            script.elect(n3)
+        missed = script.write(script.leader(), b"new")
+        assert missed.result(0) == 2
+
+        if is_suspended:
+            script.freeze(reader)
+            script.run(AGE)
+            reader.clock.sleep(reader.frozen_clock)
+            script.thaw(reader)
+        else:
+            script.run(AGE)
+        if confirmation == "late":
+            script.scheduler.unhold("fsm")
+        first.result(5)
+        if confirmation == "failed":
+            assert not is_served(0)
+            assert is_served(inf, seen=missed.index)
+
+        assert [is_served(max_age) for max_age in (AGE, 0, 2 * AGE, inf)] == [False, False, True, True]
+        assert not is_served(2 * AGE, seen=missed.index)
+        assert reader.fsm.commands == [b"old"]
+        gateway.close()
