@@ -21,7 +21,6 @@ jobs:
           - check
           - quick-3.11
           - slow
-          - simulator
           - power-loss
           - lowest
           - quick-3.12
@@ -30,6 +29,7 @@ jobs:
           - quick-3.15
           - newest
           - adapters
+          - simulator
     steps:
       - uses: actions/checkout@v6
         with:

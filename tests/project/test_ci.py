@@ -8,6 +8,7 @@ import subprocess
 import pytest
 import yaml
 
+from pyraft.testing.scenario import WORKLOADS
 from tests.support.project import PROJECT
 
 RECORDER = """#!/bin/sh
@@ -20,6 +21,7 @@ python*version_info*) echo 3.98 ;;
 python*sqlite_version*) echo 'Python 3.98.1: ' ;;
 'make env VENV='*) mkdir -p "${2#VENV=}/bin" && ln -s "$0" "${2#VENV=}/bin/python" ;;
 'make test'*) echo '1 passed in 0.1s' ;;
+'make simulate-each'*) printf 'seeds passed: %s\\n' '5 short core' '2 long service' ;;
 esac
 """
 PROGRAMS = ("cc", "chromium", "git", "haproxy", "ip", "make", "micromamba", "nginx", "promtool", "python")
@@ -78,6 +80,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
     assert re.findall(r"^(\S+) +\d+ s  ", done.stdout, re.MULTILINE) == stages
     assert done.stdout.endswith("CPUs\n1 passed in 0.1s\n")
     assert re.search(r"^slow .* Python 3\.98\.1: 1 passed", done.stdout, re.MULTILINE)
+    assert re.search(r"^simulator .* seeds passed: 5 short core, 2 long service$", done.stdout, re.MULTILINE)
     assert len(whole) == len(stages) + 1  # The slow stage uses two interpreters.
     assert [stage for stage in stages if run(project, stage).returncode] == []
     assert sorted(targets()) == sorted(whole)
@@ -91,6 +94,7 @@ def test_only_a_full_run_has_every_combination(project, is_full):
     quick = re.findall(r"^make test .*", calls, re.MULTILINE)
     assert ["--ignore" in call for call in quick] == [False, not is_full, False]
     assert ("not version_dependent" in calls) == ("make test-newest ARGS" in calls) != is_full
+    assert ("make simulate-each simulate " in calls) == is_full
     assert ".ci/run --full " in (PROJECT / ".github/workflows/ci.yml").read_text()
 
 
@@ -122,3 +126,17 @@ def test_a_failed_command_fails_the_run(project, failing, stage, is_alone):
     assert re.search(rf"^{stage} +\d+ s  FAILED.*\nFAILED after", done.stdout, re.MULTILINE)
     if failing.startswith("make test"):
         assert done.stdout.endswith("CPUs\n1 failed in 0.1s\n")
+
+
+@pytest.mark.parametrize("failing", ["", "python * --workload service *"])
+def test_every_workload_completes_its_seeds_without_a_time_limit(project, failing):
+    command = ["make", "-f", PROJECT / "Makefile", "-o", ".venv/.installed", "simulate-each"]
+    variables = {"PATH": os.environ["PATH"], "FAILING": failing}
+    done = subprocess.run(command, cwd=project, env=variables, capture_output=True, text=True)
+    calls = (project / "calls").read_text()
+
+    passed = re.findall(r"seeds passed: (\d+) (\w+) (\S+)", done.stdout)
+    assert (done.returncode != 0) == bool(failing) and "--budget" not in calls
+    assert {workload for *_, workload in passed} == ({"core"} if failing else {*WORKLOADS})
+    for count, length, workload in passed:
+        assert re.search(f"--workload {workload} --seeds 0:{count} .* --long {int(length == 'long')} ", calls)
