@@ -9,6 +9,8 @@ from random import Random
 
 import pytest
 
+_LMDB = "tests/integration/storage/test_lmdb_store.py"
+
 QUICK = (
     "tests/unit/",
     "tests/paper/",
@@ -24,6 +26,18 @@ QUICK = (
     "tests/integration/server/test_sqlite_commands.py",
     "tests/integration/snapshots/test_foreign_snapshots.py",
     "tests/integration/snapshots/test_snapshots.py",
+    f"{_LMDB}::test_commit_syncs_data_and_meta_page",
+    f"{_LMDB}::test_vote_hidden_by_corrupt_page_is_detected",
+    f"{_LMDB}::test_nonempty_store_without_identity_file_is_rejected",
+    f"{_LMDB}::test_forked_child_cannot_use_store",
+    f"{_LMDB}::test_failed_commit_blocks_writes_until_store_is_reopened",
+    f"{_LMDB}::test_macos_also_flushes_last_page",
+    f"{_LMDB}::test_reader_fails_when_disk_state_is_unknown",
+    f"{_LMDB}::test_failed_journal_write_blocks_further_writes",
+    f"{_LMDB}::test_signal_after_journal_write_blocks_further_writes",
+    f"{_LMDB}::test_journal_accepts_only_what_fits_in_database",
+    f"{_LMDB}::test_files_of_another_server_are_rejected",
+    f"{_LMDB}::test_database_without_record_of_its_journal_is_rejected",
     "tests/integration/transport/test_tcp_clusters.py",
     "tests/e2e/cli/test_offline.py",
     "tests/e2e/cli/test_rewind.py",
@@ -35,7 +49,7 @@ QUICK = (
     "tests/sim/scenarios/test_healthy_clusters.py",
     "tests/sim/smoke/test_digests.py",
 )
-"""The paths whose tests are quick, unless they are marked as slow."""
+"""The paths and single tests that are quick, unless they are marked as slow."""
 
 ESSENTIAL = (
     "tests/integration/lifecycle/test_processes.py::test_multiprocess_cluster_lifecycle_under_writes_loses_nothing",

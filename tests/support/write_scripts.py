@@ -103,6 +103,10 @@ class WriteScript(SimCluster):
             self.scheduler.spawn("late", deliver, server.group)
         self.run(MOMENT)
 
+    def release_all(self):
+        for rule in list(self._rules):
+            self.release(rule)
+
     def isolate(self, *side):
         """Lose the requests between ``side`` and the other servers, in place of any earlier isolation."""
         self._side = {server.id for server in side}
@@ -189,8 +193,7 @@ class WriteScript(SimCluster):
     def finish(self):
         """Deliver everything, compare each write's outcome with the members' journal, and return that journal."""
         self.isolate()
-        for rule in list(self._rules):
-            self.release(rule)
+        self.release_all()
         leader = self.leader()
         members = [self.servers[member.id] for member in leader.raft._state.configuration.servers]
         self.until(lambda: all(s.raft.applied_index == leader.raft.last_index for s in members))

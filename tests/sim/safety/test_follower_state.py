@@ -6,13 +6,15 @@ from dataclasses import replace
 
 import pytest
 
+from pyraft.core.install_snapshot import on_install_snapshot
 from pyraft.core.rpc_handlers import apply_committed, handle_request, on_commit_learned
 from pyraft.core.rules.election import CatchUpTarget, HardState
 from pyraft.core.rules.log_checksum import encode_single_checkpoint
 from pyraft.errors import CorruptStoreError, TransportError
+from pyraft.messages import InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots.base import SnapshotMeta
-from tests.support.logs import entries
-from tests.support.nodes import S1_TO_S3, append_request, server
+from tests.support.logs import entries, stored
+from tests.support.nodes import S1_TO_S3, append_request, restarted, server
 
 
 def restored(index, term):
@@ -78,3 +80,25 @@ def test_state_machine_that_is_ahead_of_the_commit_index_gets_the_next_entry():
     handle_request(node, append_request(1, (3, 1), entries("1", 4), commit=4))
     apply_committed(node, 0)
     assert node.fsm._inbox.take(0).target == 4
+
+
+def offer_snapshot(node, term, last):
+    """Return the decision before the first byte of a snapshot, which is None if the transfer may start."""
+    request = InstallSnapshotRequest(RpcHeader("s2", "s2"), term, *last, S1_TO_S3, 0, 1)
+    return on_install_snapshot(node, request, None)
+
+
+@pytest.mark.parametrize("commit", [1, 3], ids=["needed", "needless"])
+def test_snapshot_of_a_later_term_durably_ends_the_acknowledgments_to_the_earlier_leader(commit):
+    store = stored("111")
+    node = server(term=5, store=store)
+    node.state.advance_commit(commit)
+    offer_snapshot(node, 6, (2, 1))
+    for each in node, restarted(node, store):
+        assert not handle_request(each, append_request(5, leader="s3")).success
+
+
+@pytest.mark.parametrize("last", [(2, 0), (2, 6), (0, 1)])
+def test_snapshot_at_an_impossible_position_may_not_replace_the_log(last):
+    assert isinstance(offer_snapshot(server("111"), 5, last), TransportError)
+    assert offer_snapshot(server("111"), 5, (1, 5)) is None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import closing
 
 import pytest
 
@@ -103,6 +104,19 @@ def test_older_database_copied_over_open_one_is_detected(path, store):
 
     with pytest.raises(StorageError, match="data.mdb was replaced"):
         store.check_files()
+
+
+def test_older_database_is_detected_before_the_first_write_after_a_restart(path, store):
+    older = (path / "data.mdb").read_bytes()
+    for number in range(3):
+        store.set(b"vote", b"n%d" % number)
+    store.close()
+
+    with closing(LMDBStore(path, sync=False)) as reopened:
+        with open(path / "data.mdb", "r+b") as file:
+            file.write(older)
+        with pytest.raises(StorageError, match="data.mdb was replaced"):
+            reopened.set(b"vote", b"other")
 
 
 def test_normal_operation_is_not_reported_as_replacement(path, store):

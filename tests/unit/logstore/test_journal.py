@@ -7,6 +7,8 @@ import itertools
 import os
 import random
 import sys
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -117,6 +119,17 @@ def test_sync_journal_is_opened_with_o_dsync(path):
         file = Journal(path, IDENTITY, 1, sync)
         assert bool(fcntl.fcntl(file._fd, fcntl.F_GETFL) & os.O_DSYNC) is sync
         file.close()
+
+
+def test_on_macos_each_record_is_flushed_after_it_is_written(path, monkeypatch):
+    flushed = []
+    monkeypatch.setattr(journal, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(
+        journal, "sync_file", lambda fd: flushed.append(journal.read_records(path, IDENTITY, 1))
+    )
+    with closing(Journal(path, IDENTITY, 1, sync=True)) as file:
+        file.append(b"one")
+        assert flushed == [[b"one"]]
 
 
 # Power loss
@@ -276,6 +289,10 @@ def test_version_1_journal_with_zeroed_free_space_is_usable(path):
     file.close()
     assert reopened(path) == [b"one", b"two"]
 
+    path.write_bytes(path.read_bytes().replace(b"two", b"tw0"))
+    with pytest.raises(JournalCorruptError):  # Only zeros are free space.
+        opened(path)
+
 
 def test_database_older_than_journal_is_detected(path):
     file = opened(path)
@@ -317,6 +334,8 @@ def test_invalid_journal_file_is_rejected(path, change, finding):
     change(path)
     with pytest.raises(JournalCorruptError, match=finding):
         opened(path)
+    with pytest.raises(JournalCorruptError if path.exists() else OSError):
+        journal.read_records(path, IDENTITY, 1)
 
 
 def test_short_write_raises_error(path, monkeypatch):

@@ -7,10 +7,12 @@ import shutil
 from contextlib import closing
 from itertools import product
 
+import lmdb
 import pytest
 
 from pyraft import Log
 from pyraft.logstore import InmemStore, LMDBStore
+from pyraft.logstore._lmdb.directory import IDENTITY
 from pyraft.logstore._lmdb.journal import BLOCK, FILE_BYTES, MAX_RECORD_BYTES
 
 WRITES = ["append", "overwrite", "replace", "compact", "truncate", "clear", "vote"]
@@ -20,6 +22,7 @@ def write(store, kind, term, size):
     first, last = store.first_index() or 20, store.last_index() or 22
     index = last + 1 if kind == "append" else last - 1
     logs = [Log(index, term, data=bytes([term]) * size)]
+    store.stage_commit_index(term)
     match kind:
         case "append" | "overwrite":
             store.store_logs(logs)
@@ -33,7 +36,8 @@ def write(store, kind, term, size):
 
 def content(store):
     indexes = range(store.first_index() or 1, store.last_index() + 1)
-    return store.get(b"vote"), [(log.index, log.term, hash(log.data)) for log in map(store.get_log, indexes)]
+    logs = [(log.index, log.term, hash(log.data)) for log in map(store.get_log, indexes)]
+    return store.get(b"vote"), store.get_commit_index(), logs
 
 
 @pytest.mark.parametrize(
@@ -56,3 +60,23 @@ def test_a_restart_finds_every_acknowledged_write(tmp_path, steps):
     for name in "closed", "killed":
         with closing(LMDBStore(tmp_path / name, sync=False)) as store:
             assert content(store) == content(model)
+
+
+def test_a_new_database_is_synced_before_the_directory_claims_to_have_one(tmp_path, monkeypatch):
+    open_environment, syncs = lmdb.open, []
+
+    class Observed:
+        def __init__(self, *arguments, **options):
+            self.environment = open_environment(*arguments, **options)
+
+        def __getattr__(self, name):
+            return getattr(self.environment, name)
+
+        def sync(self, force=False):
+            self.environment.sync(force)
+            syncs.append((force, (tmp_path / IDENTITY).exists()))
+
+    monkeypatch.setattr(lmdb, "open", Observed)
+    LMDBStore(tmp_path, sync=False).close()
+
+    assert (True, False) in syncs

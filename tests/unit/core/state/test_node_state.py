@@ -6,10 +6,18 @@ from hypothesis import strategies as st
 
 from pyraft.configuration import encode_configuration
 from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
-from pyraft.core.state.node_state import HARD_STATE_KEY, NodeState, encode_hard_state, load_hard_state
+from pyraft.core.state.checkpoint import load_checkpoint
+from pyraft.core.state.node_state import (
+    HARD_STATE_KEY,
+    NodeState,
+    encode_hard_state,
+    is_empty,
+    load_hard_state,
+)
 from pyraft.errors import CorruptStoreError, StorageError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
+from pyraft.snapshots import InmemSnapshotStore, SnapshotMeta
 from tests.support.nodes import FailingStore, voters
 
 numbers = st.integers(0, 2**64 - 1)
@@ -19,6 +27,8 @@ hard_states = st.builds(
     st.none() | st.text(st.characters(exclude_categories=["Cs"])),
     st.none()
     | st.builds(CatchUpTarget, numbers, numbers, st.none() | st.builds(LogPosition, numbers, numbers)),
+    st.sampled_from([0.0, 1.5]),
+    st.booleans(),
 )
 
 
@@ -158,3 +168,33 @@ def test_voter_status_follows_latest_configuration():
     state.activate_configurations([Log(1, 1), configuration_entry(2, "s1")])
 
     assert state.is_voter
+
+
+def checkpoint(index):
+    return SnapshotMeta("", index, 1, voters("s1"), 1, 0)
+
+
+@pytest.mark.parametrize("trace", [None, "entry", "snapshot", "catch-up target", "checkpoint"])
+def test_only_a_server_without_any_state_may_found_a_cluster(trace):
+    store, snapshots = InmemStore(), InmemSnapshotStore()
+    state = NodeState("s1", store, store)
+    state.save_hard_state(HardState(is_on_disk=True))
+    state.save_hard_state(HardState(1, catch_up=CatchUpTarget(1, 5) if trace == "catch-up target" else None))
+    if trace == "entry":
+        store.store_log(Log(1, 1))
+    elif trace == "snapshot":
+        snapshots.create(1, 5, 1, voters("s1"), 1, None).close()
+    elif trace == "checkpoint":
+        state.save_checkpoint(checkpoint(5))
+
+    assert is_empty(store, store, snapshots) == (trace is None)
+
+
+@pytest.mark.parametrize("order", [(5, 9), (9, 5)])
+def test_a_late_checkpoint_does_not_replace_the_one_that_justified_a_compaction(order):
+    store = InmemStore()
+    state = NodeState("s1", store, store)
+    for index in order:
+        state.save_checkpoint(checkpoint(index))
+
+    assert load_checkpoint(store).index == 9
