@@ -13,6 +13,7 @@ from pyraft.errors import (
     OutcomeUnknownError,
     ResultUnavailableError,
 )
+from pyraft.messages import TimeoutNowRequest
 from pyraft.runtime.limits import Limits
 from tests.support.write_scripts import WriteScript, appends, entries_from, forwards
 
@@ -391,3 +392,25 @@ def test_leaders_own_request_that_outlasts_its_term_goes_to_the_next_leader():
         script.scheduler.unhold("busy")
         assert waiting.result(5) == 2
         assert script.finish() == [b"a", b"b"]
+
+
+def test_truncated_request_appends_no_part_of_a_command():
+    with WriteScript() as (script, n1, n2, _):
+        rule = script.intercept("hold request", forwards, times=1)
+        written = script.write(n2, b"whole", forward=True)
+        script.checker.logged_error = lambda *_, **__: None  # The leader rightly logs an error.
+        rpc = rule.held[0][1].args[1]
+        rpc.request = replace(rpc.request, data=rpc.request.data[:-1])
+        script.release(rule)
+        assert written.result(1) == 1 and n1.fsm.commands == [b"whole"]
+
+
+@pytest.mark.parametrize("writer", ["n1", "n2"])
+def test_command_that_arrives_during_a_failing_transfer_is_applied_afterward(writer):
+    with WriteScript(timeout=1) as (script, n1, _, n3):
+        script.intercept("hold request", lambda request: isinstance(request, TimeoutNowRequest))
+        transfer = n1.raft.leadership_transfer(n3.id)
+        script.run(0.5)
+        written = script.write(script.servers[writer], b"a", forward=True)
+        assert not written.done() and transfer.exception(5)
+        assert written.result(1) == 1

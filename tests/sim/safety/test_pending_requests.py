@@ -12,11 +12,12 @@ from pyraft.errors import (
     AbortedByRestoreError,
     ConfigError,
     EnqueueTimeoutError,
+    NotLeaderError,
     QuorumLossError,
     RaftShutdownError,
 )
 from pyraft.snapshots import SnapshotMeta
-from tests.support.write_scripts import MOMENT, WriteScript, appends, entries_from
+from tests.support.write_scripts import MOMENT, WriteScript, appends, entries_from, votes
 
 TIMEOUT = 20.0
 
@@ -128,6 +129,28 @@ def test_a_rejected_change_fails_and_lets_the_next_one_proceed(obstacle, error):
         assert isinstance(rejected.exception(2 * TIMEOUT), error)
         following.result(1)
         assert [voter.id for voter in n1.raft.status().configuration.voters] == ["n1", "n2"]
+
+
+def test_each_new_address_of_a_member_is_checked():
+    with WriteScript() as (script, n1, _, n3):
+        n1.raft.add_voter(n3.id, n3.address + "0").result(TIMEOUT)
+        assert isinstance(n1.raft.add_voter(n3.id, script.add_server().address).exception(1), ConfigError)
+
+
+def test_a_step_down_fails_a_restore_whose_snapshot_is_still_loading():
+    with WriteScript() as (script, n1, n2, _):
+        restored, *_ = for_a_restore(script, n1, n2)
+        script.elect(n2)
+        assert isinstance(restored.exception(1), NotLeaderError)
+
+
+def test_a_former_leader_with_lease_reads_votes_again():
+    with WriteScript(2, timeout=0.5, lease_reads=True) as (script, n1, n2):
+        script.isolate(n1)
+        script.until(lambda: not script.current_leader())
+        script.intercept("lose request", votes, src=n1)
+        script.isolate()
+        assert script.submit(n2, b"a", forward=True).result(10) == 1
 
 
 def test_a_change_whose_probe_ends_during_a_restore_is_appended_after_it():

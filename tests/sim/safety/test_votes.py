@@ -243,3 +243,18 @@ def test_wiped_voter_votes_and_campaigns_once_it_has_caught_up(joining):
         script.elect(n2)
         script.restart(n2)
         script.elect(n3)
+
+
+def test_voter_that_is_wiped_under_the_same_leader_needs_every_committed_entry_to_vote():
+    with WriteScript(timeout=2, max_append_entries=1) as (script, n1, n2, n3):
+        script.intercept("lose request", entries_from(3), dst=n3)
+        script.write(n1, b"a").result(0)
+        script.intercept("lose request", entries_from(3))
+        script.wipe(n2, joining=True)
+        script.restart(n2)
+        script.until(lambda: n2.disk.last_index == 2)
+        script.run(0.1)
+        script.crash(n1)
+        for candidate in n3, n2:
+            script.campaign(candidate)
+            assert not is_leading(candidate)

@@ -45,7 +45,13 @@ class Plain(Journal):
 
 class Batching(Plain, BatchingFSM):
     def apply_batch(self, logs):
-        return [self.apply(log) for log in logs]
+        results = []
+        for log in logs:
+            try:
+                results.append(self.apply(log))
+            except MemoryError as error:
+                results.append(error)
+        return results
 
 
 @pytest.fixture(params=["plain", "batching", "plain on disk", "batching on disk"])

@@ -4,9 +4,12 @@ import pytest
 
 from pyraft import ConfigError, RaftFuture, RaftShutdownError, ReadTimeoutError, UnsupportedProtocolError
 from pyraft.core.leader.read_index import ReadIndexRounds
+from pyraft.core.read_index import ReadIndexThread
+from pyraft.futures import RaftFuture
 from pyraft.messages import ReadIndexRequest, TimeoutNowResponse
 from pyraft.runtime.limits import Limits
 from pyraft.transport.base import IncomingRpc, OtherClusterError
+from tests.support.nodes import server
 from tests.support.read_scripts import ROUNDS, TIMEOUT, streams
 
 
@@ -30,10 +33,12 @@ def test_each_read_times_out_at_its_own_deadline(script, path, reason):
     for timeout in (0.08, 0.1, 0.07, 0.01):
         reads[timeout] = cluster["n1"].read_index(timeout)
         cluster.settle()
+    patient = [cluster["n1"].read_index(100), cluster["n1"].when_applied(100, 100)]
     for timeout, read in sorted(reads.items()):
         assert not read.done()
         cluster.run(start + timeout + 0.005 - cluster.now)
         assert isinstance(read.exception(0), ReadTimeoutError) and reason in str(read.exception(0))
+    assert not any(future.done() for future in patient)
 
 
 def test_short_deadline_does_not_end_the_round_of_another_read(script):
@@ -194,3 +199,13 @@ def test_round_may_end_during_the_step_down_of_a_leader_that_never_followed(scri
     cluster.depose("n2", "n3")
     cluster.read("n1")
     cluster.finish()
+
+
+def test_shutdown_fails_a_read_although_the_read_thread_could_not_start():
+    node = server()
+    reader, read = ReadIndexThread(node), RaftFuture(node.runtime)
+    reader.submit(read, None)
+    reader.stop()
+    reader.abandon()
+    node.notifier.abandon()
+    assert isinstance(read.exception(0), RaftShutdownError)

@@ -7,6 +7,7 @@ import pytest
 from pyraft import Log, LogType
 from pyraft.configuration import encode_configuration
 from pyraft.core.rules.election import LogPosition
+from pyraft.core.rules.log_checksum import add_to_checksum
 from pyraft.core.state.node_state import NodeState
 from pyraft.errors import CorruptStoreError
 from pyraft.logstore import InmemStore
@@ -55,6 +56,8 @@ def test_every_read_returns_the_latest_entries_without_a_gap(limits):
             for view in log, NodeState("s1", store, store, meta).log:
                 assert view.first_index == min(model, default=0), seed
                 assert view.last.index == (max(model) if model else meta.index), seed
+                if meta is None:
+                    assert view.checksum.at(max(model)) == add_to_checksum(0, [*model.values()]), seed
                 for first in model:
                     wanted = [model[each] for each in range(first, first + 5) if each in model]
                     found = view.read(first, wanted[-1].index, rng.choice([1, 60, 1000]))
