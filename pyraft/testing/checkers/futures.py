@@ -491,7 +491,12 @@ class ApiCallChecker:
         checker = self._checker
         call.restores = checker.seen(call.server.id).restores
         if error is not None:
-            if not isinstance(error, (*_EXPECTED_CALL_ERRORS[call.kind], RaftShutdownError)):
+            expected = (*_EXPECTED_CALL_ERRORS[call.kind], RaftShutdownError)
+            if call.kind is ApiCallKind.SNAPSHOT and call.server.disk.state is not None:
+                expected += (
+                    FSMFailedError,
+                )  # A snapshot syncs an on-disk state, and a failed sync is fatal.
+            if not isinstance(error, expected):
                 self._on_violation("I11", f"a {description} failed with an unexpected error: {error!r}")
             if (
                 isinstance(error, RaftShutdownError)
