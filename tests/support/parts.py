@@ -27,7 +27,7 @@ QUICK = (
     "tests/integration/snapshots/test_foreign_snapshots.py",
     "tests/integration/snapshots/test_snapshots.py",
     f"{_LMDB}::test_commit_syncs_data_and_meta_page",
-    f"{_LMDB}::test_vote_hidden_by_corrupt_page_is_detected",
+    f"{_LMDB}::test_bit_flip_in_vote_is_detected",
     f"{_LMDB}::test_nonempty_store_without_identity_file_is_rejected",
     f"{_LMDB}::test_forked_child_cannot_use_store",
     f"{_LMDB}::test_failed_commit_blocks_writes_until_store_is_reopened",

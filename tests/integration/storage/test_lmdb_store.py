@@ -385,7 +385,10 @@ def test_corrupt_meta_page_is_rejected(filled, page):
         LMDBStore(filled)
 
 
-def test_nonempty_store_without_identity_file_is_rejected(filled):
+@pytest.mark.parametrize("has_journal", [True, False])
+def test_nonempty_store_without_identity_file_is_rejected(filled, has_journal):
+    if not has_journal:
+        (filled / "pyraft.journal").unlink()
     (filled / "pyraft.identity").unlink()
     for _ in range(2):
         with pytest.raises(CorruptStoreError, match="identity"):

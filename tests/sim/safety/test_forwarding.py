@@ -394,11 +394,11 @@ def test_leaders_own_request_that_outlasts_its_term_goes_to_the_next_leader():
         assert script.finish() == [b"a", b"b"]
 
 
-def test_truncated_request_appends_no_part_of_a_command():
+def test_truncated_request_appends_no_part_of_a_command(monkeypatch):
     with WriteScript() as (script, n1, n2, _):
         rule = script.intercept("hold request", forwards, times=1)
         written = script.write(n2, b"whole", forward=True)
-        script.checker.logged_error = lambda *_, **__: None  # The leader rightly logs an error.
+        monkeypatch.setattr(n1.raft._node.context.log, "log", lambda *_, **__: None)  # It reports an error.
         rpc = rule.held[0][1].args[1]
         rpc.request = replace(rpc.request, data=rpc.request.data[:-1])
         script.release(rule)
@@ -414,3 +414,14 @@ def test_command_that_arrives_during_a_failing_transfer_is_applied_afterward(wri
         written = script.write(script.servers[writer], b"a", forward=True)
         assert not written.done() and transfer.exception(5)
         assert written.result(1) == 1
+
+
+def test_leaders_own_request_that_is_queued_behind_its_step_down_goes_to_the_next_leader():
+    with WriteScript() as (script, n1, n2, _):
+        script.write(n1, b"a", forward=True)
+        script.scheduler.hold("busy", lambda task: task.name == "pyraft-n1-main")
+        script.elect(n2)
+        waiting = script.write(n1, b"b", forward=True)
+        script.scheduler.unhold("busy")
+        assert waiting.result(5) == 2
+        assert script.finish() == [b"a", b"b"]

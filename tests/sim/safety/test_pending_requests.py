@@ -19,7 +19,8 @@ from pyraft.errors import (
 from pyraft.snapshots import SnapshotMeta
 from tests.support.write_scripts import MOMENT, WriteScript, appends, entries_from, votes
 
-TIMEOUT = 20.0
+TIMEOUT = 20.0  # of a WriteScript's timers
+BACKUP = SnapshotMeta("outside", 0, 1, Configuration(), 0, len(b"backup"))
 
 
 def hold(script, thread):
@@ -27,8 +28,7 @@ def hold(script, thread):
 
 
 def restore(server):
-    meta = SnapshotMeta("outside", 0, 1, Configuration(), 0, len(b"backup"))
-    return server.raft.restore(meta, BytesIO(b"backup"))
+    return server.raft.restore(BACKUP, BytesIO(b"backup"))
 
 
 def for_a_commit(script, n1, n2):
@@ -142,6 +142,17 @@ def test_a_step_down_fails_a_restore_whose_snapshot_is_still_loading():
         restored, *_ = for_a_restore(script, n1, n2)
         script.elect(n2)
         assert isinstance(restored.exception(1), NotLeaderError)
+
+
+def test_a_restore_that_times_out_releases_the_commands_behind_it():
+    with WriteScript() as (script, n1, _, _):
+        stalled = BytesIO()
+        stalled.read = lambda size: script.scheduler.sleep(TIMEOUT)
+        restored = n1.raft.restore(BACKUP, stalled, timeout=1)
+        script.run(MOMENT)
+        written = script.write(n1, b"a")
+        assert not written.done() and isinstance(restored.exception(2), EnqueueTimeoutError)
+        assert written.result(1) == 1
 
 
 def test_a_former_leader_with_lease_reads_votes_again():

@@ -250,6 +250,8 @@ def test_voter_that_is_wiped_under_the_same_leader_needs_every_committed_entry_t
         script.intercept("lose request", entries_from(3), dst=n3)
         script.write(n1, b"a").result(0)
         script.intercept("lose request", entries_from(3))
+        script.crash(n2)
+        script.write(n1, b"b")  # The leader notices the crash, and starts to probe.
         script.wipe(n2, joining=True)
         script.restart(n2)
         script.until(lambda: n2.disk.last_index == 2)
