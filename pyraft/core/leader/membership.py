@@ -106,7 +106,9 @@ class MembershipChanges:
         soonest = inf if self._probe is None else self._probe.wake_at
         if self._catching_up is not None:
             requests.append(self._catching_up.request)
-            since = self._node.runtime.now() if self._catching_up.round else self._catching_up.started_at
+            # Round 0 cannot end while changes are held back, and a time in the past would make the loop spin.
+            is_timed = not self._catching_up.round and self._leader.can_change()
+            since = self._catching_up.started_at if is_timed else self._node.runtime.now()
             soonest = since + self._node.config.election_timeout
         return min([soonest, *(r.deadline for r in requests if r.deadline is not None)])
 
@@ -153,8 +155,18 @@ class MembershipChanges:
         replication = self._peers.replication(current.request.change.id)
         last_contact = replication.contact if replication is not None else -inf
         if not current.round:
-            if deadline is not None and deadline <= now:
+            if deadline is None or deadline > now:
+                return
+            if self._leader.can_change():
                 self._finish_catch_up(current)
+            else:  # A restore has reserved the next index, and its snapshot has the current configuration.
+                self._catching_up = None
+                self._fail(
+                    current.request,
+                    f"{current.request.change} timed out while waiting for a restore or a leadership transfer. "
+                    "Nothing was changed; retry when that has finished",
+                )
+                self._sync_peers()
         elif deadline is not None and deadline <= now:
             reason = self._node.problems.failure_reason(current.request.change.id) or current.waiting_for
             self._abort_catch_up(

@@ -14,7 +14,7 @@ from pyraft.errors import CorruptStoreError, TransportError
 from pyraft.messages import InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots.base import SnapshotMeta
 from tests.support.logs import entries, stored
-from tests.support.nodes import S1_TO_S3, append_request, restarted, server
+from tests.support.nodes import S1_TO_S3, append_request, restarted, server, vote_request
 
 
 def restored(index, term):
@@ -102,3 +102,9 @@ def test_snapshot_of_a_later_term_durably_ends_the_acknowledgments_to_the_earlie
 def test_snapshot_at_an_impossible_position_may_not_replace_the_log(last):
     assert isinstance(offer_snapshot(server("111"), 5, last), TransportError)
     assert offer_snapshot(server("111"), 5, (1, 5)) is None
+
+
+def test_lagging_voter_keeps_its_vote_when_it_is_offered_a_snapshot():
+    node = server("11")
+    offer_snapshot(node, 5, (4, 1))
+    assert handle_request(node, vote_request(6, (4, 1), "s3", transfer=True)).granted

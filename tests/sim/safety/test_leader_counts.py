@@ -142,6 +142,8 @@ def test_new_server_with_a_foreign_log_is_rejected_at_once():
     assert not change.done()
     leader.serve(ForeignLogFound(peer(leader, "s4"), "s4"))
     assert change.exception(0) and "s4" not in leader.members
+    leader.change(Change.REMOVE_SERVER, "s3")
+    assert leader.members == ["s1", "s2"]
 
 
 def test_leader_is_silent_while_it_stores_a_higher_term(monkeypatch):

@@ -3,6 +3,7 @@
 Each function in ``WAITS`` leaves requests at one step on n1, and returns their futures.
 """
 
+from dataclasses import replace
 from io import BytesIO
 
 import pytest
@@ -137,6 +138,18 @@ def test_each_new_address_of_a_member_is_checked():
         assert isinstance(n1.raft.add_voter(n3.id, script.add_server().address).exception(1), ConfigError)
 
 
+def test_a_late_address_check_does_not_revive_a_failed_change():
+    with WriteScript() as (script, n1, n2, n3):
+        [moved] = for_an_address_check(script, n1, n2)
+        script.run(MOMENT)
+        script.elect(n2)
+        script.elect(n1)
+        assert isinstance(moved.exception(0), NotLeaderError)
+        script.scheduler.unhold("thread")
+        script.run(TIMEOUT)
+        assert n1.raft.status().configuration.find(n3.id).address == n3.address
+
+
 def test_a_step_down_fails_a_restore_whose_snapshot_is_still_loading():
     with WriteScript() as (script, n1, n2, _):
         restored, *_ = for_a_restore(script, n1, n2)
@@ -175,6 +188,35 @@ def test_a_change_whose_probe_ends_during_a_restore_is_appended_after_it():
         restored.result(5)
         changed.result(5)
         assert not n1.raft.status().configuration.is_voter("n3")
+
+
+@pytest.mark.parametrize("timeout", [1, 100, None])
+@pytest.mark.parametrize("call", ["add_nonvoter", "add_voter"])
+@pytest.mark.parametrize("backup_index", [0, 50])
+def test_no_change_takes_the_index_of_a_restore_or_is_undone_by_it(backup_index, call, timeout):
+    with WriteScript(timeout=2, catch_up_rounds=0) as (script, n1, n2, n3):
+        script.crash(n4 := script.add_server())
+        added = getattr(n1.raft, call)(n4.id, n4.address, timeout=timeout)
+        script.run(MOMENT)
+        hold(script, "n1-fsm")
+        restored = n1.raft.restore(replace(BACKUP, index=backup_index), BytesIO(b"backup"))
+        script.run(3)
+        assert script.scheduler.steps < 10_000, "the leader's loop spins"
+        script.scheduler.unhold("thread")
+
+        restored.result(5)
+        is_added = added.exception(5) is None
+        script.run(1)
+        for server in n1, n2, n3:
+            assert server.fsm.commands == [b"backup"]
+            assert (server.raft.status().configuration.find(n4.id) is not None) == is_added
+        assert is_added == (timeout != 1)
+
+
+def test_a_silent_non_voter_is_added_when_its_timeout_ends():
+    with WriteScript() as (script, n1, _, _):
+        script.crash(n4 := script.add_server())
+        n1.raft.add_nonvoter(n4.id, n4.address, timeout=1).result(2)
 
 
 def test_a_restore_fails_the_commands_in_flight_and_a_transfer_and_keeps_later_commands():

@@ -94,7 +94,9 @@ def test_a_server_with_other_results_is_not_promoted(cluster, call):
     with pytest.raises((NotAppliedError, OutcomeUnknownError), match=f"{new.id} .*diverged"):
         promote(cluster, new, call).result(10)
     assert cluster.checker.members.voters == before
-    cluster.leader().raft.add_voter(new.id, new.address, force=True).result(5)
+    leader = cluster.leader()
+    leader.raft.add_voter(leader.id, leader.address).result(0.2)  # The rejected change holds up no other.
+    leader.raft.add_voter(new.id, new.address, force=True).result(5)
 
 
 @calls

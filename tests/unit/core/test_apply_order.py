@@ -10,6 +10,7 @@
 import os
 from contextlib import nullcontext
 from io import BytesIO
+from itertools import count
 from random import Random
 
 import pytest
@@ -160,3 +161,19 @@ def test_an_interrupted_batch_acknowledges_only_what_the_state_keeps(new_runner,
     assert len(acknowledged) <= runner.applied.index <= len(fsm.committed if runner.disk else fsm.commands)
     if end != "stop":  # After an abandonment, another server may be using the directory.
         assert not fsm.committed
+
+
+@pytest.mark.parametrize("reading", range(3))
+def test_a_stop_at_any_reading_of_the_clock_counts_only_what_was_applied(new_runner, monkeypatch, reading):
+    readings = count()
+    runner, fsm = new_runner(node_log("111"))
+
+    def read_clock():
+        if next(readings) == reading:
+            runner.stop()
+        return 0.0
+
+    monkeypatch.setattr(runner._runtime, "measured", read_clock)
+    runner.committed(entries("111"))
+    drain(runner)
+    assert runner.applied.index == len(fsm.committed if runner.disk else fsm.commands)
