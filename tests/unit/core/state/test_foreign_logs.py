@@ -84,3 +84,14 @@ def test_checkpoints_keep_only_the_most_recent_term_starts():
         log.replace_suffix([Log(term, term, LogType.COMMAND, b"")])
     marks = [mark.last_index for mark in log.checksum.checkpoints]
     assert marks == [1, 2, 4, 8, 16, 32, *range(44, 60)]
+
+
+@pytest.mark.parametrize("index", [4, 5, 7])  # Only powers of two have a stored checkpoint.
+@pytest.mark.parametrize("differs", [False, True])
+def test_entry_with_the_leaders_term_but_other_data_does_not_count_as_a_copy(index, differs):
+    leader = node_log("1" * index)
+    if differs:
+        leader.replace_suffix([Log(index, 1, data=b"other")])
+    probe = replace(append_request(1, (index, 1)), lineage=leader.checksum.encode_at(leader.last))
+
+    assert (follower("1" * index, 0, term=1).foreign_logs.check(probe) is not None) == differs
