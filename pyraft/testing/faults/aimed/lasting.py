@@ -137,9 +137,10 @@ class Lasting(AimedFault):
                     cluster.restart(rng.choice(_others(cluster) if fault in _NETWORK_FAULTS else healthy))
                 twist_at, since = inf, cluster.now
             submitted_at = cluster.now
-            requests.write(
-                rng.choice(healthy) if forwards else cluster.current_leader() or leader, forwards, 1
-            )
+            origin = rng.choice(healthy) if forwards else cluster.current_leader() or leader
+            if twist == _NARROW and cluster.now - max(since, requests.served_at) > patience / 2:
+                origin = leader  # A follower that cannot receive its command's entry never reports success.
+            requests.write(origin, forwards, 1)
             cluster.scheduler.sleep(_WRITE_INTERVAL)
             since = max(since, self._set_back_until)
             if len(leaders) > max_leaders:
