@@ -425,3 +425,25 @@ def test_leaders_own_request_that_is_queued_behind_its_step_down_goes_to_the_nex
         script.scheduler.unhold("busy")
         assert waiting.result(5) == 2
         assert script.finish() == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("timeouts", [(None,), (1,), (0.3, None), (None, 1, 0.3)], ids=str)
+@pytest.mark.parametrize("successor", [None, "n2", "n3"])
+@pytest.mark.parametrize("id", ["n1", "n2"], ids=["leader", "follower"])
+def test_overload_keeps_the_order_and_rejects_only_commands_with_a_timeout(id, successor, timeouts):
+    with WriteScript() as (script, *servers):
+        for server in servers:
+            server.fsm_delay = 0.1
+        origin, writes = script.servers[id], []
+        script.write(origin, b"a", b"b", b"c", forward=True).result(5)  # This measures the state machine.
+        for number, timeout in enumerate(timeouts * (24 // len(timeouts))):
+            writes.append((timeout, script.submit(origin, b"%d" % number, True, timeout)))
+            script.run(0.01)
+        if successor:
+            script.leader().raft.leadership_transfer(successor).result(5)
+
+        errors = [(timeout, future.exception(10)) for timeout, future in writes]
+        assert all(error is None for timeout, error in errors if timeout is None)
+        assert any(isinstance(error, NotAppliedError) for _, error in errors) == any(timeouts)
+        numbers = list(map(int, script.finish()[3:]))
+        assert numbers == sorted(numbers)

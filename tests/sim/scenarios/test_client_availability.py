@@ -10,12 +10,11 @@ from statistics import mean
 
 import pytest
 
-from pyraft import Client, Config, NotAppliedError, OutcomeUnknownError, Store
+from pyraft import Config, NotAppliedError, OutcomeUnknownError, Store
 from pyraft.server.gateway.key_ages import CommitTimes
 from pyraft.store import commands
 from pyraft.store.changes import ChangeHistory
-from pyraft.testing.service.cluster import ServiceCluster
-from pyraft.testing.service.link import SimHttpTransport
+from tests.support.client_scripts import ClientScript
 
 CAPACITY = 20  # Commands per second.
 BOUNDED = ChangeHistory | CommitTimes  # These grow up to limits of their own.
@@ -30,33 +29,7 @@ class SlowStore(Store):
         return super().apply_batch(logs)
 
 
-class Service(ServiceCluster):
-    """A cluster with one application process, in which the test creates its clients."""
-
-    def prepare(self):
-        leader = self.leader().id
-        self.run(1)
-        self.ids = [leader, *(id for id in self.servers if id != leader)]
-        self.client(left_out=range(1 << 30))
-        self.app, self.retained = self.actors[0], []
-
-    def call(self, work):
-        results = []
-        self.scheduler.spawn("test", lambda: results.append(work()), self.app.runtime.group)
-        self.run_until(lambda: results, 120)
-        self.retained += results
-        return results[0]
-
-    def connect(self, order=(0, 1, 2), follow=True, **settings):
-        """Return a client that tries the members in this order, where 0 is the first leader."""
-        transport = partial(SimHttpTransport, self.app.runtime, self.app.link, self.resolve)
-        servers = [f"{self.ids[position]}:7100" for position in order]
-        client = self.call(
-            partial(Client.over, transport, self.app.runtime, servers=servers, follow=follow, **settings)
-        )
-        client._context.endpoints._start = 0
-        return client
-
+class Service(ClientScript):
     def gateway(self, position):
         return self.resolve(self.ids[position]).app.gateway
 

@@ -5,13 +5,17 @@
 | The reader | a leader that is then deposed, or a follower that is then cut off |
 | Its latest confirmation | prompt, late, or followed by one that failed |
 | The time since then | on both sides of ``max_age``, with the machine running or suspended |
+| The previous read of the same client | with a lower or a higher ``max_age`` |
 """
 
+from itertools import permutations
 from math import inf
 
 import pytest
 
+from pyraft import Config
 from pyraft.server import Gateway
+from tests.support.client_scripts import ClientScript
 from tests.support.write_scripts import MOMENT, WriteScript
 
 AGE = 2.0
@@ -57,3 +61,24 @@ def test_a_state_is_served_without_a_quorum_only_if_it_is_recent_enough(id, conf
         assert not is_served(2 * AGE, seen=missed.index)
         assert reader.fsm.commands == [b"old"]
         gateway.close()
+
+
+@pytest.mark.parametrize("ages", list(permutations([0, AGE, 60, inf], 2)), ids=str)
+def test_reads_that_a_client_queues_together_keep_their_own_max_age(ages):
+    with ClientScript(3, 1, Config()) as script:
+        script.prepare()
+        writer, reader = script.connect(), script.connect(order=[1], follow=False)
+        script.call(lambda: writer.put("key", b"old").result())
+        script.call(lambda: reader.get("key").result())
+        script.partition(script.ids[1])
+        script.call(lambda: writer.put("key", b"new").result())
+        script.run(AGE)
+
+        script.scheduler.hold("queue", lambda task: "client-reads" in task.name)
+        reads = script.call(lambda: {age: reader.get("key", max_age=age) for age in ages})
+        script.scheduler.unhold("queue")
+        script.run(MOMENT)
+        if ages[0] > AGE:
+            assert reads[ages[0]].result(0).value == b"old"
+        script.heal()
+        assert all(read.result(10).value == b"new" for age, read in reads.items() if age <= AGE)
