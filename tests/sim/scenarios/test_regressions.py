@@ -31,3 +31,11 @@ def test_regression_scenario_fails_when_its_bug_is_reintroduced(monkeypatch):
     path = Path(__file__).parent / "regressions" / "vote_survives_power_loss.json"
 
     assert run_scenario(load_scenario(path)).invariant == "I8"
+
+
+@pytest.mark.usefixtures("unconfirmed_restores")
+@pytest.mark.parametrize(
+    "path", [p for p in SCENARIO_FILES if "restore" in p.stem], ids=lambda path: path.stem
+)
+def test_restore_scenario_passes_if_the_quorum_fails_after_its_confirmation(path):
+    assert run_scenario(load_scenario(path)).failure is None
