@@ -24,6 +24,8 @@ QUICK = (
     "tests/integration/server/test_hosts.py",
     "tests/integration/server/test_http.py",
     "tests/integration/server/test_sqlite_commands.py",
+    "tests/integration/server/test_stop_snapshot.py::test_leader_with_other_voters_abandons_a_restore_and_starts_again",
+    "tests/integration/server/test_stop_snapshot.py::test_sole_voter_finishes_a_restore_before_it_stops",
     "tests/integration/snapshots/test_foreign_snapshots.py",
     "tests/integration/snapshots/test_snapshots.py",
     f"{_LMDB}::test_commit_syncs_data_and_meta_page",
