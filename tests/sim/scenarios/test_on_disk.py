@@ -11,9 +11,11 @@ from pyraft import ConfigError, Log, RaftError, Sessions, SnapshotFailedError
 from pyraft.store import read_answer
 from pyraft.store.extensions import do, open_session
 from pyraft.testing import SimCluster, Violation
+from pyraft.testing.checkers.futures import ApiCallKind
 from pyraft.testing.conformance.common import captured_bytes
 from pyraft.testing.faults import Crash, CrashAll
 from pyraft.testing.faults.restore import restore
+from pyraft.testing.harness.calls import call_api
 from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.testing.scenario import draw_scenario, run_scenario
 from pyraft.testing.sim_kv import OnDiskKvFsm
@@ -325,3 +327,12 @@ def test_default_run_adds_the_on_disk_workload_to_every_fourth_seed():
     ]
 
     assert workloads == [["core", "service"]] * 3 + [["core", "service", "on-disk"]]
+
+
+def test_checker_rejects_a_failed_sync_that_no_fault_explains(start, monkeypatch):
+    cluster = start(servers=1, seed=1, fsm=OnDiskKvFsm)
+    leader = cluster.leader()
+    monkeypatch.setattr(leader.raft._node.context.fsm.disk, "_sync", lambda: 1 / 0)
+
+    with pytest.raises(Violation, match=r"I11: .* unexpected error: FSMFailedError"):
+        call_api(cluster, leader, ApiCallKind.SNAPSHOT, lambda raft: raft.snapshot(), 5)
