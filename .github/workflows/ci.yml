@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: # A test compares this list with `.ci/run --list`.
+        stage: # A test compares this list with `.ci/run --full --list`.
           - check
           - quick-3.11
           - slow

@@ -52,7 +52,7 @@ def project(tmp_path):
 def test_the_hosted_workflow_has_every_stage_and_starts_with_the_oldest_python():
     job = yaml.safe_load((PROJECT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]
     [python] = [step["with"]["python-version"] for step in job["steps"] if "setup-python" in str(step)]
-    stages = run(PROJECT, "--list").stdout.split()
+    stages = run(PROJECT, "--full", "--list").stdout.split()
 
     assert job["strategy"]["matrix"]["stage"] == stages
     assert next(stage for stage in stages if stage.startswith("quick-")) == f"quick-{python}"
@@ -91,8 +91,9 @@ def test_only_a_full_run_has_every_combination(project, is_full):
     assert run(project, *["--full"] * is_full).returncode == 0
     calls = (project / "calls").read_text()
 
-    quick = re.findall(r"^make test .*", calls, re.MULTILINE)
-    assert ["--ignore" in call for call in quick] == [False, not is_full, False]
+    quick = re.findall(r"^make test VENV=\S*venv(\S*) ARGS=-rfEs$", calls, re.MULTILINE)
+    assert quick == (["", "-3.99", "-3.100"] if is_full else ["", "-3.100"])
+    assert ("python=3.99" in calls) == is_full
     assert ("not version_dependent" in calls) == ("make test-newest ARGS" in calls) != is_full
     assert ("make simulate-each simulate " in calls) == is_full
     assert ".ci/run --full " in (PROJECT / ".github/workflows/ci.yml").read_text()
@@ -112,8 +113,8 @@ def test_only_a_full_run_has_every_combination(project, is_full):
         ("make simulate*", "simulator"),
         ("make power-loss *", "power-loss"),
         ("make test-lowest *", "lowest"),
-        ("micromamba *=3.99", "quick-3.99"),
-        ("make env *venv-3.99 *", "quick-3.99"),
+        ("micromamba *=3.100", "quick-3.100"),
+        ("make env *venv-3.100 *", "quick-3.100"),
         ("make test *venv-3.100 *", "quick-3.100"),
         ("make test-newest *venv-3.100 *", "newest"),
         ("make integrations *", "adapters"),
