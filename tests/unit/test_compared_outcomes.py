@@ -15,6 +15,7 @@ import pytest
 
 from pyraft import FSM, Log, RetryCache, Sessions, Store, VersionedFSM
 from pyraft.core.apply.replay import _decode
+from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands, extensions
 from pyraft.testing import check_fsm
 from tests.support import snapshot_histories as histories
@@ -195,3 +196,8 @@ def test_commands_say_what_they_have_left_open(tmp_path, capsys, monkeypatch):
         with patch("pyraft.cli.cluster.ClusterClient._upload", side_effect=KeyboardInterrupt):
             interrupted = pyraft(capsys, "restore", tmp_path / "backup", "--yes", code=130)
         assert "may still take effect" in interrupted.err
+        failures = {3: NotDeliveredError("connection refused"), 4: TransportError("connection reset")}
+        for code, error in failures.items():
+            with patch("pyraft.client.http.transport.SocketTransport.upload", side_effect=error):
+                failed = pyraft(capsys, "restore", tmp_path / "backup", "--yes", "--timeout", "1", code=code)
+            assert str(error) in failed.err and '"If a restore fails"' in failed.err
