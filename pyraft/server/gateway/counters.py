@@ -72,7 +72,7 @@ class RequestCounters:
         yield single_value(WATCHES_RESTARTED, server, self.watches_restarted)
 
 
-def single_value(metric: Metric, server: str, value: int) -> Any:
+def single_value(metric: Metric, server: str, value: float) -> Any:
     """Return a metric family with one sample, labeled with the server id."""
     metric_family = family(metric, ["server"])
     metric_family.add_metric([server], value)
