@@ -24,7 +24,19 @@ python*sqlite_version*) echo 'Python 3.98.1: ' ;;
 'make simulate-each'*) printf 'seeds passed: %s\\n' '5 short core' '2 long service' ;;
 esac
 """
-PROGRAMS = ("cc", "chromium", "git", "haproxy", "ip", "make", "micromamba", "nginx", "promtool", "python")
+PROGRAMS = (
+    "cc",
+    "chromium",
+    "git",
+    "haproxy",
+    "ip",
+    "make",
+    "micromamba",
+    "nginx",
+    "promtool",
+    "python",
+    "zsh",
+)
 
 
 def run(project, *arguments, failing=""):

@@ -1,0 +1,93 @@
+"""Undo a bad write in examples/reservations, with its own settings and the commands of the runbook."""
+
+import runpy
+import shlex
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from tests.support.clusters import eventually
+from tests.support.project import PROJECT
+from tests.support.reservations import EXAMPLE, NAMES, Service, blocks
+
+RUNBOOK = "../operations/undo-a-bad-write"
+[SAVE], [REWIND] = blocks(RUNBOOK, "bash"), blocks(RUNBOOK, "sh")
+READ, CORRECT, _ = blocks(RUNBOOK, "python")
+STATE = runpy.run_path(str(EXAMPLE / "seats.py"))
+WRITERS = 50
+
+
+def write(service, name, count):
+    """Append ``count`` entries. The operator's route needs less CPU time than those of the callers."""
+
+    def send(writer):
+        command = STATE["encode"](None, 2e9, "hold", f"b{writer}", "bob", 60)
+        with service.connect(name) as connection:
+            for _ in range(count // WRITERS):
+                eventually(lambda: post(connection, command), "the write succeeds")
+
+    def post(connection, command):
+        connection.request("POST", "/raft/v1/apply", command, {"Authorization": f"Bearer {service.token}"})
+        response = connection.getresponse()
+        return response.read() and response.status == 200
+
+    with ThreadPoolExecutor(WRITERS) as pool:
+        list(pool.map(send, range(WRITERS)))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the runbook reads /proc")
+def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path):
+    with closing(Service(tmp_path / "service")) as service:
+        service.start(*NAMES)
+        earlier = service.send("n1", "/seats/a0/hold?owner=ann&seconds=3600", "k0")
+        service.run("./back-up")
+        [backup] = (service.home / "backups").iterdir()
+        held = service.send("n1", "/seats/a1/hold?owner=ann&seconds=3600", "k1")
+        assert service.send("n1", "/seats/a1/buy?owner=ann", "mistake")[0] == 200
+        leader = eventually(service.leader)
+        follower = next(name for name in NAMES if name != leader)
+        for _ in range(3):
+            write(service, leader, 8400)
+            service.snapshot(follower)
+
+        service.env |= {"PID": str(service.processes[follower].pid), "DIR": f"data/{follower}"}
+        assert service.run(SAVE) == "copied\n"
+        log = service.run("pyraft log saved --full").splitlines()
+        entry = next(line for line in log if "mistake" in line).split()[0]
+        assert int(log[-1].split()[0]) > int(entry) + 25_000
+        service.env |= {"ENTRY": entry, "BACKUP": str(backup)}
+        assert service.run(REWIND).startswith(f"started from the backup {backup},")
+        assert service.run(shlex.join([sys.executable, "-c", READ])) == f"{held[1]}\n"
+
+        service.run("pyraft restore rewound.backup --yes")
+        for name in NAMES:
+            seats = [service.send(name, f"/seats/{seat}") for seat in ("a0", "a1", "b0")]
+            assert seats == [earlier, held, (200, {"state": "free"})]
+
+
+def test_the_correcting_command_changes_only_what_is_still_wrong():
+    exec(CORRECT, names := dict(STATE))
+    correct, fsm = names["correct"], STATE["Seats"]()
+    free, (_, held), (_, sold) = fsm.get("a1"), fsm.hold(0, "a1", "ann", 60), fsm.buy(1, "a1", "ann")
+
+    assert [correct(fsm, 2, "a1", sold, right)[0] for right in (held, free)] == [200, 409]
+    assert fsm.seats == {"a1": held}
+    assert correct(fsm, 3, "a1", held, free)[0] == 200
+    assert fsm.seats == {}
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "operations/backup-and-restore",
+        "operations/repair-a-diverged-member",
+        "operations/undo-a-bad-write",
+        "tutorial/run-it-in-production",
+    ],
+)
+def test_every_runbook_links_to_the_checklist_before_it_restores(page):
+    text = (PROJECT / "docs" / f"{page}.md").read_text()
+    assert text.index("#before-you-restore)") < text.index(" pyraft restore ")
