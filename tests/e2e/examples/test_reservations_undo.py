@@ -3,12 +3,13 @@
 import runpy
 import shlex
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
-from tests.support.clusters import eventually
+from pyraft import Raft
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
 from tests.support.reservations import EXAMPLE, NAMES, Service, blocks
 
@@ -16,25 +17,24 @@ RUNBOOK = "../operations/undo-a-bad-write"
 [SAVE], [REWIND] = blocks(RUNBOOK, "bash"), blocks(RUNBOOK, "sh")
 READ, CORRECT, _ = blocks(RUNBOOK, "python")
 STATE = runpy.run_path(str(EXAMPLE / "seats.py"))
-WRITERS = 50
 
 
-def write(service, name, count):
-    """Append ``count`` entries. The operator's route needs less CPU time than those of the callers."""
+@contextmanager
+def bulk_writer(service):
+    """Yield a non-voter in this process. It forwards commands for a fraction of the CPU time of HTTP requests."""
+    [address], fsm = free_addresses(1), STATE["Seats"]()
+    with Raft.open(service.home / "bulk", id="bulk", address=address, fsm=fsm, joining=True) as raft:
+        service.run(f"pyraft members add bulk {address} --no-vote --timeout 60")
+        yield raft
+        service.run("pyraft members remove bulk --timeout 60")
 
-    def send(writer):
-        command = STATE["encode"](None, 2e9, "hold", f"b{writer}", "bob", 60)
-        with service.connect(name) as connection:
-            for _ in range(count // WRITERS):
-                eventually(lambda: post(connection, command), "the write succeeds")
 
-    def post(connection, command):
-        connection.request("POST", "/raft/v1/apply", command, {"Authorization": f"Bearer {service.token}"})
-        response = connection.getresponse()
-        return response.read() and response.status == 200
-
-    with ThreadPoolExecutor(WRITERS) as pool:
-        list(pool.map(send, range(WRITERS)))
+def write(raft, count):
+    """Append at least ``count`` entries, even if an election fails some of the commands."""
+    command, end = STATE["encode"](None, 1e10, "hold", "b0", "bob", 60), raft.last_index + count
+    while raft.applied_index < end:
+        for future in [raft.apply(command, WAIT_TIMEOUT, forward=True) for _ in range(400)]:
+            future.exception()
 
 
 @pytest.mark.slow
@@ -49,9 +49,10 @@ def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path)
         assert service.send("n1", "/seats/a1/buy?owner=ann", "mistake")[0] == 200
         leader = eventually(service.leader)
         follower = next(name for name in NAMES if name != leader)
-        for _ in range(3):
-            write(service, leader, 8400)
-            service.snapshot(follower)
+        with bulk_writer(service) as raft:
+            for _ in range(3):
+                write(raft, 8400)
+                service.snapshot(follower)
 
         service.env |= {"PID": str(service.processes[follower].pid), "DIR": f"data/{follower}"}
         assert service.run(SAVE) == "copied\n"
