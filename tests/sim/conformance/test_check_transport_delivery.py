@@ -1,6 +1,7 @@
 """check_transport() detects a transport that reports a delivered request as not delivered."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -53,6 +54,18 @@ def test_every_failure_of_a_call_is_checked(monkeypatch, contract):
     assert_violates(monkeypatch, contract, DeniesQuestions, InmemNetwork, "AskRequest")
 
 
+def test_a_call_that_is_resent_fails_the_check(monkeypatch):
+    class Resends(InmemTransport):
+        def call(self, peer, request, timeout):
+            if isinstance(request, AskRequest):
+                with suppress(TransportError):
+                    return super().call(peer, request, timeout)
+            return super().call(peer, request, timeout)
+
+    contract = delivery.handler_error_does_not_deny_delivery
+    assert_violates(monkeypatch, contract, Resends, InmemNetwork, "AskRequest")
+
+
 def test_pipelines_and_snapshots_are_checked(monkeypatch):
     contract = delivery.handler_error_does_not_deny_delivery
     assert_violates(monkeypatch, contract, DeniesStreams, InmemNetwork, "a pipelined request, a snapshot")
@@ -63,6 +76,7 @@ def test_pipelines_and_snapshots_are_checked(monkeypatch):
     [
         (delivery.timeout_does_not_deny_delivery, TimeoutError, NotDeliveredError),
         (delivery.handler_error_does_not_deny_delivery, TransportError, ConnectionRefusedError),
+        (delivery.handler_error_does_not_deny_delivery, TransportError, "a resend"),
     ],
 )
 def test_the_request_method_of_a_bytes_transport_is_checked(monkeypatch, contract, caught, raised):
@@ -77,6 +91,8 @@ def test_the_request_method_of_a_bytes_transport_is_checked(monkeypatch, contrac
             try:
                 return threads.submit(self.handlers[address], data).result(timeout)
             except caught as error:
+                if raised == "a resend":
+                    return self.handlers[address](data)
                 raise raised("no response") from error
 
         def close(self):
