@@ -11,8 +11,11 @@ import signal
 import ssl
 import subprocess
 import sys
-from contextlib import chdir, closing, suppress
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import chdir, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from itertools import count, cycle
 
 import pytest
 
@@ -182,3 +185,36 @@ class Service:
     def close(self):
         for name in self.processes:
             self.stop(name, signal.SIGKILL)
+
+
+@contextmanager
+def clients(service):
+    """Hold and buy seats throughout the block. A doubled request would be refused, and a lost one shows at the end."""
+
+    def send(members, path):
+        def attempt():
+            response = service.send_once(next(members), path, path)
+            return response[0] != 503 and response
+
+        response = eventually(attempt, path, pause=0.02)
+        assert (response[0], eventually(attempt, path, pause=0.02)) == (200, response)
+
+    def run(owner):
+        members = cycle(NAMES)
+        for number in count():
+            send(members, f"/seats/{owner}{number}/hold?owner={owner}&seconds=600")
+            send(members, f"/seats/{owner}{number}/buy?owner={owner}")
+            sold[f"{owner}{number}"] = {"state": "sold", "owner": owner}
+            if stopping.wait(0.3):
+                return
+
+    sold, stopping = {}, threading.Event()
+    with ThreadPoolExecutor() as pool:
+        futures = [pool.submit(run, owner) for owner in ("x", "y")]
+        try:
+            yield sold
+        finally:
+            stopping.set()
+    for future in futures:
+        future.result()
+    assert {seat: service.send("n1", f"/seats/{seat}")[1] for seat in sold} == sold

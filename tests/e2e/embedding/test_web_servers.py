@@ -179,6 +179,7 @@ def test_commands_of_the_how_to_page_deploy_and_go_back(site):
         release.mkdir(parents=True)
         (release / "state.py").write_text(STATE.format(version=version))
         (release / "web.py").write_text(source)
+        (release / "gunicorn.conf.py").touch()
     (site.home / "current").symlink_to("releases/1")
     command = [*start.removesuffix("web:app\n").split(), "--timeout", "100", "--bind", site.address]
     with site.running(source, *command, linger=600):

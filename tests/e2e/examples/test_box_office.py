@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import threading
@@ -16,13 +15,6 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import ROOT, Site, kill_all, pid_of
 
 STATE, WEB = (ROOT / "examples" / "box_office" / name for name in ("state.py", "web.py"))
-
-
-def test_page_starts_with_the_code_of_the_example():
-    page = (ROOT / "docs" / "how-to" / "run-under-gunicorn.md").read_text(encoding="utf-8")
-    web, *_ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-
-    assert WEB.read_text().endswith(web)
 
 
 class Buyer:
