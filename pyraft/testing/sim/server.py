@@ -67,8 +67,9 @@ class SimServer:
 
     @property
     def is_serving(self) -> bool:
-        """Whether the server's process is running and its Raft node has not shut down."""
-        return self.is_up and self.raft is not None and self.raft.state is not RaftState.SHUTDOWN
+        """Whether the server's process is running and its Raft node has started and not shut down."""
+        raft = self.raft
+        return self.is_up and raft is not None and raft._started and raft.state is not RaftState.SHUTDOWN
 
     @property
     def sessions(self) -> Mapping[str, PeerReplication]:

@@ -8,7 +8,7 @@ from itertools import permutations
 
 import pytest
 
-from pyraft import ConfigError, NotLeaderError
+from pyraft import ConfigError, EnqueueTimeoutError, NotLeaderError
 from pyraft.core.leader.user_restore import UserRestore
 from pyraft.testing.sim_kv import encode_command
 from tests.support.restore_scripts import OLD_STATE, STATE_MACHINES, TIMEOUT, Holds, RestoreScript, state_of
@@ -141,3 +141,23 @@ def test_restore_is_refused_if_an_entry_has_taken_its_index(monkeypatch):
             restored.result(TIMEOUT)
         written.result(TIMEOUT)
         check_final_state(script, OLD_STATE | {"new": "2"})
+
+
+@pytest.mark.parametrize("is_loading", [False, True])
+def test_snapshot_behind_an_aborted_restore_fails_only_if_the_load_has_not_returned(is_loading):
+    with RestoreScript() as (script, n1, _, _):
+        restored, load = begin_load(script)
+        taken = n1.raft.snapshot()
+        script.partition([n1])
+        if not is_loading:
+            load.release()
+
+        assert isinstance(restored.exception(3 * TIMEOUT), NotLeaderError)
+        if is_loading:
+            assert isinstance(taken.exception(TIMEOUT), EnqueueTimeoutError)
+        else:
+            taken.result(TIMEOUT)
+            with taken.open() as state:
+                assert json.load(state) == OLD_STATE
+        load.release()
+        check_final_state(script, OLD_STATE)
