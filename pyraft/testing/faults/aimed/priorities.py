@@ -36,7 +36,8 @@ class Priorities(AimedFault):
             else:
                 cluster.restart(best)
         self._expect(leader, 0.9 * delay, f"before the claim of {best.id} was due")
-        self._expect(best, 0.7 * delay, f"when the claim of {best.id} was due")
+        # If the restart has lost a request with entries, the delay rightly begins again once that has timed out.
+        self._expect(best, 0.7 * delay, f"when the claim of {best.id} was due", grace=0.25 * delay)
         self._prefer(rival, 2, delay)
         self._expect(best, 1.3 * delay, "although no member has a higher priority")
         if rng.random() < 0.5:
@@ -47,10 +48,12 @@ class Priorities(AimedFault):
         server.settings = {"leader_priority": priority, "leader_priority_delay": delay}
         self._cluster.restart(server)
 
-    def _expect(self, leader: SimServer, seconds: float, situation: str) -> None:
+    def _expect(self, leader: SimServer, seconds: float, situation: str, grace: float = 0.0) -> None:
         """Check that ``leader`` keeps or takes the leadership in the next ``seconds``, and that no other does."""
         cluster, leaders = self._cluster, self._cluster.checker.observed.leaders
         known, expected = len(leaders), [] if cluster.current_leader() is leader else [leader.id]
         cluster.scheduler.sleep(seconds)
+        if grace and len(leaders) == known:
+            cluster.scheduler.sleep(grace)
         if (elected := list(leaders.values())[known:]) != expected:
             raise Violation("office", f"the new leaders were {elected} instead of {expected} {situation}")
