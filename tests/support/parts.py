@@ -29,6 +29,7 @@ QUICK = (
     "tests/integration/server/test_stop_snapshot.py::test_leader_with_other_voters_abandons_a_restore_and_starts_again",
     "tests/integration/server/test_stop_snapshot.py::test_sole_voter_finishes_a_restore_before_it_stops",
     "tests/integration/snapshots/test_foreign_snapshots.py",
+    "tests/integration/snapshots/test_restore.py::test_abandoned_blocked_reader_does_not_hang_later_calls",
     "tests/integration/snapshots/test_snapshots.py",
     f"{_LMDB}::test_commit_syncs_data_and_meta_page",
     f"{_LMDB}::test_bit_flip_in_vote_is_detected",

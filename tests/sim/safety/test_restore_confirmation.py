@@ -10,6 +10,7 @@ import pytest
 
 from pyraft import ConfigError, EnqueueTimeoutError, NotLeaderError
 from pyraft.core.leader.user_restore import UserRestore
+from pyraft.raft import RaftInternals
 from pyraft.testing.sim_kv import encode_command
 from tests.support.restore_scripts import OLD_STATE, STATE_MACHINES, TIMEOUT, Holds, RestoreScript, state_of
 from tests.support.simulated import check_outcome
@@ -161,3 +162,11 @@ def test_snapshot_behind_an_aborted_restore_fails_only_if_the_load_has_not_retur
                 assert json.load(state) == OLD_STATE
         load.release()
         check_final_state(script, OLD_STATE)
+
+
+def test_last_snapshot_does_not_wait_behind_a_queued_restore(caplog):
+    with RestoreScript() as (script, n1, _, _):
+        Holds(script).threads("n1-snap")
+        restore(n1)
+        assert not RaftInternals(n1.raft).take_last_snapshot(MOMENT)
+        assert "a restore is running" in caplog.text
