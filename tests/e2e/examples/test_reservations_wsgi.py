@@ -16,6 +16,7 @@ from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import kill_all, pid_of
 from tests.support.http_clusters import running
+from tests.support.releases import code_of
 from tests.support.reservations import EXAMPLE, NAMES, Service, blocks, clients
 from tests.support.serve_processes import run_cli
 
@@ -152,6 +153,20 @@ def test_three_gunicorns_lose_nothing_through_a_killed_leader_and_the_second_rel
         assert [service.send(name, HOLD, "k1") for name in NAMES] == [held] * 3
         assert service.send("n1", "/seats/a1") == FREE
         service.check_healthy()
+
+
+@pytest.mark.slow
+def test_the_commands_of_the_class_with_queries_still_run_on_release_0_10(tmp_path):
+    """That release raises if a command calls a marked method, so the page must mark none."""
+    program = """
+from pyraft import __version__
+fsm = ReadableSeats()
+print(__version__, fsm.hold(0, "a1", "ann", 5)[0], fsm.buy(1, "a1", "ann")[0], fsm.expire(9)[0])
+"""
+    (tmp_path / "seats.py").write_text(SEATS)
+    env = os.environ | {"PYTHONPATH": str(code_of("480fa057"))}
+    output = subprocess.check_output([sys.executable, "-c", QUERIES + program], cwd=tmp_path, env=env)
+    assert output == b"0.10.0 200 200 200\n"
 
 
 def patched(source, diff):
