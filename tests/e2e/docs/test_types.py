@@ -47,8 +47,9 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         files[-1].write_text(PARTIAL + block.code)
 
     files += EXAMPLES
-    # The second release of the tutorial reuses the names of its modules.
-    second = [path for path in files if path.parent.name == "release2" or "release_a_change" in path.name]
+    # The second release of the tutorial reuses the names of its modules, and the gunicorn page has its own `web`.
+    pages = "docs_tutorial_release_a_change", "docs_how_to_run_under_gunicorn"
+    second = [path for path in files if path.parent.name == "release2" or path.name.startswith(pages)]
     for output in check(*(path for path in files if path not in second)), check(*second):
         assert output.startswith("Success: "), output
 
