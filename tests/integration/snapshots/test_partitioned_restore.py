@@ -36,7 +36,9 @@ def test_leader_that_is_cut_off_during_the_load_keeps_its_rows_and_rejoins(tmp_p
             patch.setattr(Orders, "restore", load_and_cut_off)
             with pytest.raises(NotLeaderError):
                 old.raft.restore(tmp_path / "backup").result(WAIT_TIMEOUT)
-        eventually(lambda: old.fsm.items() == rows, "the old leader has its old rows")
+        # The future fails before the rollback, which closes and reopens the database.
+        eventually(lambda: not old.raft._node.snapshotter.has_restore, "the rollback has ended")
+        assert old.fsm.items() == rows
 
         order(cluster.leader(among=cluster.members.keys() - {old.id}), "during the partition")
         network.heal()
