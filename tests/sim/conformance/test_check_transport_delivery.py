@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -64,6 +65,18 @@ def test_a_call_that_is_resent_fails_the_check(monkeypatch):
 
     contract = delivery.handler_error_does_not_deny_delivery
     assert_violates(monkeypatch, contract, Resends, InmemNetwork, "AskRequest")
+
+
+def test_an_empty_probe_is_not_a_resend(monkeypatch):
+    class Probes(InmemTransport):
+        def call(self, peer, request, timeout):
+            if isinstance(request, AskRequest):
+                with suppress(TransportError):
+                    super().call(peer, replace(request, data=b""), timeout)
+            return super().call(peer, request, timeout)
+
+    set_in_all(monkeypatch, "CONTRACTS", (delivery.handler_error_does_not_deny_delivery,))
+    check_transport(lambda: (Probes(network := InmemNetwork(), "a:1"), Probes(network, "b:1")))
 
 
 def test_pipelines_and_snapshots_are_checked(monkeypatch):
