@@ -12,6 +12,9 @@ from operator import attrgetter
 from ...log import Log
 from .election import LogPosition
 
+BOOTSTRAP_INDEX = 1
+"""The last index of a server that has only bootstrapped, possibly again on an empty disk."""
+
 
 def is_contiguous(prev_log_entry: int, prev_log_term: int, entries: Sequence[Log], leader_term: int) -> bool:
     """Return whether ``entries`` follow the previous entry with consecutive indexes and valid terms.
@@ -112,3 +115,34 @@ def next_index_after_hint(next_index: int, agreement: int) -> int:
         agreement: The index that ``agreement_bound`` returns for the leader's log and the follower's hint.
     """
     return max(1, min(next_index - 1, agreement + 1))
+
+
+def prefers_snapshot(
+    peer_end: int,
+    *,
+    last_index: int,
+    snapshot_index: int,
+    loaded_index: int,
+    trailing_logs: int,
+    max_lag: int,
+    is_on_disk: bool,
+    is_versioned: bool,
+) -> bool:
+    """Return whether a peer should get the snapshot instead of entries that only a long log still has.
+
+    Speed alone is no reason to send it to a peer that has entries, because a snapshot replaces the peer's log,
+    which an undo may need. See docs/design/replication.md.
+
+    Args:
+        peer_end: The last index in the peer's log. The other indexes are the leader's.
+        loaded_index: The index up to which the leader loaded its state instead of applying the log.
+        max_lag: The default of ``trailing_logs``.
+        is_versioned: Whether the state machine is a ``VersionedFSM``.
+    """
+    if is_on_disk or trailing_logs <= max_lag:
+        return False
+    if peer_end >= snapshot_index or last_index - peer_end <= max_lag:
+        return False
+    # An earlier release may have applied the entries that the leader has loaded, and nothing would compare the
+    # peer's results. Only a ``VersionedFSM`` is expected to keep its snapshots readable during a deployment.
+    return peer_end <= BOOTSTRAP_INDEX or (is_versioned and peer_end < loaded_index)
