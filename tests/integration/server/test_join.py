@@ -9,6 +9,7 @@ from http.client import HTTPSConnection
 import pytest
 
 from pyraft import ConfigError, NotAppliedError, RaftShutdownError
+from pyraft.core.replication.append_entries import RequestBuilder
 from pyraft.errors import NotDeliveredError
 from pyraft.futures import RaftFuture
 from pyraft.runtime.threads import ThreadRuntime
@@ -52,6 +53,41 @@ def test_server_joins_and_rejoins_with_and_without_its_disk(tmp_path, port):
                 assert send_http(second, "PUT", "/v1/keys/b", b"2").status == 204
                 if home != tmp_path:
                     assert send_http(first, "DELETE", "/v1/members/n2").status == 204
+
+
+def test_interrupted_rebuild_does_not_take_an_old_configuration_for_its_success(tmp_path, monkeypatch):
+    build, requests = RequestBuilder.build, []
+
+    def build_until_removal(self, next_index, *arguments, probe=False):
+        return build(self, next_index, *arguments, probe=probe) if probe or next_index < removal else None
+
+    def interrupted(*arguments):
+        requests.append(arguments)
+        raise OSError("the leader has restarted")
+
+    def asks_again(server):
+        eventually(lambda: server.raft.status().configuration.find("n2"), "it has the old configuration")
+        seen = len(requests)
+        eventually(lambda: len(requests) > seen + 1, "it asks again")
+
+    monkeypatch.setattr("tests.support.http_clusters.config", lambda: config(max_append_entries=1))
+    with running(tmp_path, 1) as (first,):
+        (own,) = free_ports(1)
+        with member(tmp_path / "lost", "n2", first.clients, own) as second:
+            assert second._joining.join(WAIT_TIMEOUT)
+            first.raft.remove_server("n2").result(WAIT_TIMEOUT)
+        removal = first.raft.status().configuration_index
+        with monkeypatch.context() as held:
+            held.setattr(RequestBuilder, "build", build_until_removal)
+            held.setattr("pyraft.server.join._request_join", interrupted)
+            with member(tmp_path, "n2", first.clients, own) as second:
+                first.raft.add_voter("n2", f"127.0.0.1:{own}").add_done_callback(RaftFuture.exception)
+                asks_again(second)
+            with member(tmp_path, "n2", first.clients, own) as second:
+                asks_again(second)
+                held.undo()
+                assert second._joining.join(WAIT_TIMEOUT)
+                eventually(lambda: first.raft.status().configuration.is_voter("n2"), "it is a voter")
 
 
 @pytest.mark.parametrize("port", ["clients", "members"])
