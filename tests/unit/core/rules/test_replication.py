@@ -1,9 +1,13 @@
-"""The search for the entries of a request that a follower already has."""
+"""The search for the entries that a follower already has, and the choice between entries and a snapshot."""
 
 from itertools import combinations_with_replacement, product
 
-from pyraft.core.rules.replication import count_already_stored
+import pytest
+
+from pyraft import Config
+from pyraft.core.rules.replication import count_already_stored, prefers_snapshot
 from pyraft.log import Log
+from pyraft.runtime.limits import Limits
 
 
 def test_count_of_stored_entries_equals_a_comparison_of_each_entry():
@@ -25,3 +29,40 @@ def test_repeated_entries_are_not_looked_up_one_by_one():
 
     assert count_already_stored([Log(index, 1) for index in range(1, 1001)], 2000, term_at) == 900
     assert len(lookups) < 20
+
+
+@pytest.mark.parametrize(
+    ("peer_end", "changes", "expected"),
+    [
+        (0, {"is_versioned": False, "loaded_index": 0}, True),
+        (1, {"is_versioned": False, "loaded_index": 0}, True),
+        (2, {"is_versioned": False}, False),
+        (2, {}, True),
+        (50, {"loaded_index": 51}, True),
+        (50, {"loaded_index": 50}, False),
+        (50, {"last_index": 61}, True),
+        (50, {"last_index": 60}, False),
+        (50, {"snapshot_index": 51}, True),
+        (50, {"snapshot_index": 50}, False),
+        (0, {"snapshot_index": 0}, False),
+        (0, {"last_index": 10, "snapshot_index": 10}, False),
+        (0, {"trailing_logs": 11}, True),
+        (0, {"trailing_logs": 10}, False),
+        (0, {"is_on_disk": True}, False),
+    ],
+)
+def test_boundaries_of_the_preference_for_a_snapshot(peer_end, changes, expected):
+    leader = {
+        "last_index": 100,
+        "snapshot_index": 60,
+        "loaded_index": 60,
+        "trailing_logs": 1000,
+        "max_lag": 10,
+    }
+    leader |= {"is_on_disk": False, "is_versioned": True}
+
+    assert prefers_snapshot(peer_end, **leader | changes) is expected
+
+
+def test_default_log_is_not_a_long_one():
+    assert Limits().catch_up_entries == Config().trailing_logs
