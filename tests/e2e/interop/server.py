@@ -31,7 +31,10 @@ from pyraft import (
     RaftShutdownError,
     Server,
     Suffrage,
+    VersionedFSM,
 )
+from pyraft.runtime.limits import Limits
+from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import SnapshotMeta
 from pyraft.transport import GrpcTransport, TcpTransport, Transport
 
@@ -80,6 +83,10 @@ class Chain(FSM):
     def starting(self, prefix: bytes) -> list[bytes]:
         with self._lock:
             return [each for each in self._commands if each.startswith(prefix)]
+
+
+class VersionedChain(Chain, VersionedFSM):
+    """The ``Chain`` for the setting "versioned", which the Go server lacks."""
 
 
 class Operations:
@@ -247,7 +254,8 @@ def open_server(settings: dict[str, Any], chain: Chain) -> Raft:
 def main() -> None:
     logging.basicConfig(level=logging.DEBUG, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     settings = json.loads(sys.argv[1])
-    chain = Chain()
+    Runtime.limits = Limits(**settings.get("limits", {}))  # The Go server lacks this setting.
+    chain = VersionedChain() if settings.get("versioned") else Chain()
     output_lock = threading.Lock()
 
     def respond(response: dict[str, Any]) -> None:
