@@ -134,7 +134,7 @@ def prefers_snapshot(
     which an undo may need. See docs/design/replication.md.
 
     Args:
-        peer_end: The last index in the peer's log. The other indexes are the leader's.
+        peer_end: The last index at which the peer's log matches. The other indexes are the leader's.
         loaded_index: The index up to which the leader loaded its state instead of applying the log.
         max_lag: The default of ``trailing_logs``.
         is_versioned: Whether the state machine is a ``VersionedFSM``.

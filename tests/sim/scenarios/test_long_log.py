@@ -140,6 +140,22 @@ def test_empty_member_gets_the_entries_of_a_default_log_or_a_state_on_disk(start
     assert cluster.bring_back() and not cluster.sent
 
 
+def test_uncommitted_entries_of_a_former_leader_do_not_count_against_its_lag(start):
+    cluster = start(Versioned)
+    former = cluster.leader()
+    others = [id for id in cluster.servers if id != former.id]
+    cluster.partition([former], others)
+    cluster.scheduler.spawn("write", lambda: [former.raft.apply(b"x") for _ in range(15)], former.group)
+    cluster.run(0.05)
+    cluster.leave_behind(id=former.id)
+    cluster.heal()
+    for id in others:
+        cluster.restart(id)
+    assert cluster.leader().disk.last_index - former.disk.last_index < MAX_LAG
+
+    assert not cluster.bring_back(former.id) and len(cluster.sent) == 1
+
+
 def test_rolling_reboot_leaves_every_member_its_log(start):
     cluster = start(Versioned)
     for id in [*cluster.servers] * 2:
