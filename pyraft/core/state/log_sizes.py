@@ -103,11 +103,17 @@ class LogSizes:
         remaining = self.bytes_after(first - 1) - size
         return max(1, self.suffix_start(remaining) - first) if remaining > 0 else None
 
-    def scan_existing(self, size: int, first: int, read: Callable[[int, int, int], Sequence[Log]]) -> None:
+    def scan_existing(
+        self,
+        size: int,
+        first: int,
+        read: Callable[[int, int, int], Sequence[Log]],
+        is_stopping: Callable[[], bool] = bool,
+    ) -> None:
         """Sample about ``size`` bytes of the entries that existed at startup, newest first.
 
         The scan stops at index ``first``. Call this once, from a single thread. ``read`` is ``NodeLog.read``,
-        and its exceptions propagate.
+        and its exceptions propagate. A long log takes seconds, so the scan gives up once ``is_stopping`` returns True.
         """
         end = self._samples[0].last
         older: list[_Sample] = []
@@ -116,6 +122,8 @@ class LogSizes:
             next_index = start = max(first, end - batch_entries + 1)
             before = scanned_bytes
             while next_index <= end:
+                if is_stopping():
+                    return  # Unknown sizes only make a compaction keep more.
                 logs = read(next_index, end, _READ_BYTES)
                 scanned_bytes += sum([len(log.encoded) for log in logs])
                 next_index = logs[-1].index + 1
