@@ -9,7 +9,7 @@ import pytest
 
 from tests.mutation.simulated.catalogue import MUTANTS
 from tests.mutation.simulated.mutant import Mutant
-from tests.mutation.simulated.planting import DoesNotFitError, mutated_files, replace_code
+from tests.mutation.simulated.planting import PROJECT, DoesNotFitError, mutated_files, replace_code
 from tests.mutation.simulated.run import QUICK_SEED, Runner, report
 from tests.mutation.simulated.staleness import reference_error, stale_references
 
@@ -22,6 +22,10 @@ def test_catalogue_has_enough_mutants_with_unique_names():
     assert len(MUTANTS) >= 100
     assert sum(mutant.threads for mutant in MUTANTS) >= 12
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
+
+
+def test_scripts_exist():
+    assert all((PROJECT / mutant.script).is_file() for mutant in MUTANTS if mutant.script)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -140,6 +144,21 @@ def test_mutant_is_caught_within_a_few_seeds(short_seeds, length):
 
     assert runner.records[name].caught is not None
     assert runner.records[name].length == length
+
+
+@pytest.mark.parametrize(
+    ("results", "is_caught"),
+    [(["test", ""], True), (["test", "test"], False), ([""], False)],
+    ids=["fails with the mutant", "always fails", "never fails"],
+)
+def test_script_counts_only_if_it_passes_without_the_mutant(monkeypatch, results, is_caught):
+    mutant, pending = named("overtaken-restore-not-skipped"), iter(results)
+    monkeypatch.setattr("tests.mutation.simulated.run.find_failing_test", lambda *_: next(pending))
+    runner = Runner([mutant], jobs=1)
+
+    runner._try_script(mutant.name)
+
+    assert report(runner) == is_caught
 
 
 @pytest.mark.slow

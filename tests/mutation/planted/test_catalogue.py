@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.mutation.planted.__main__ import find_failing_test, main
+from tests.mutation.planted.__main__ import main
 from tests.mutation.planted.catalogue import SUITES
 from tests.mutation.planted.suite import Suite
+from tests.mutation.simulated.failing_tests import find_failing_test
 from tests.mutation.simulated.mutant import Mutant
 from tests.mutation.simulated.planting import PROJECT
 from tests.mutation.simulated.staleness import stale_references

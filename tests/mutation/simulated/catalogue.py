@@ -6,6 +6,8 @@ of another implementation, or makes a common mistake such as a lost condition or
 To add one, append it to the module of its subject. Write ``file``, ``before`` and ``after`` as plain string
 literals, and use absolute imports in ``after``. The text in ``before`` must occur exactly once in the file.
 ``tests/mutation/test_simulated.py`` fails when a change to the library leaves a mutant stale.
+
+If no seed can be relied on to catch a mutant, write a test in ``tests/sim/`` and name its file in ``script``.
 """
 
 from __future__ import annotations

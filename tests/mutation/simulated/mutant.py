@@ -27,6 +27,8 @@ class Mutant:
         also: Further edits, for a bug that needs changes in several places.
         threads: Whether the bug appears only under certain thread interleavings.
         workload: The workload whose seeds must catch the bug: "core", "service", "on-disk" or "releases".
+        script: The path of a file of scripted simulations that runs before the seeds, for a bug that seeds
+            rarely reach or whose harm no checker reports.
     """
 
     name: str
@@ -37,6 +39,7 @@ class Mutant:
     also: tuple[Edit, ...] = ()
     threads: bool = False
     workload: str = "core"
+    script: str = ""
 
     @property
     def edits(self) -> tuple[Edit, ...]:

@@ -3,7 +3,7 @@
 The first round gives each mutant the short seeds, which are cheap, and then a few long ones. Later rounds give
 the survivors more long seeds, so most of the time goes to the mutants that are hard to catch. Results are saved
 after every step, and the next run resumes from them. Changing the library or a mutant invalidates the affected
-results.
+results. A mutant that names a script gets seeds only if the script does not catch it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from hashlib import blake2b
 from itertools import pairwise
 from math import inf
@@ -28,6 +28,7 @@ from threading import Lock, Timer
 from time import monotonic
 from typing import Any
 
+from .failing_tests import BrokenMutantError, find_failing_test
 from .mutant import Mutant
 from .planting import PROJECT, copy_library, library_digest
 from .staleness import reference_error
@@ -49,8 +50,8 @@ class Record:
         digest: The digest of the library and the mutant that these results apply to.
         tried: The number of long seeds that have been run, starting from seed 0.
         tried_short: The same for short seeds.
-        caught: The seed that caught the mutant, or None if no seed has.
-        length: Whether that seed was "short" or "long".
+        caught: The seed that caught the mutant, 0 if its script did, or None if nothing has.
+        length: Whether that seed was "short" or "long", or else "script".
         failure: The ID of the violated invariant, or the kind of failure if no invariant was violated.
         text: The first line of the failure message.
         seconds: The CPU time, summed over all workers.
@@ -107,6 +108,8 @@ class Runner:
             limit_each: The wall-clock seconds after which no new work is started for a mutant.
         """
         self._mutants = {mutant.name: mutant for mutant in mutants}
+        # Each run tries the script of an open mutant again, because the digest does not cover the tests.
+        self._untried_scripts = {mutant.name for mutant in mutants if mutant.script}
         self._max_seeds = max_seeds
         self._short_seeds = short_seeds
         self._seconds = seconds
@@ -125,7 +128,7 @@ class Runner:
         self._others = {name: record for name, record in known.items() if name not in self._mutants}
         for name, mutant in self._mutants.items():
             digest = blake2b(
-                f"{library}{mutant.edits!r}{mutant.workload}{seconds}".encode(), digest_size=8
+                f"{library}{mutant.edits!r}{mutant.workload}{mutant.script}{seconds}".encode(), digest_size=8
             ).hexdigest()
             record = known.get(name)
             self.records[name] = record if record and record.digest == digest else Record(digest)
@@ -150,7 +153,11 @@ class Runner:
                 raise SystemExit(f"the library cannot be simulated even without a mutant: {result['text']}")
 
     def _round(self, end: int) -> None:
-        names = [name for name, r in self.records.items() if r.is_open and r.tried < end]
+        names = [
+            name
+            for name, r in self.records.items()
+            if r.is_open and (r.tried < end or name in self._untried_scripts)
+        ]
         with ThreadPoolExecutor(self._jobs) as pool:
             for done in [pool.submit(self._try, name, end) for name in names]:
                 done.result()
@@ -159,6 +166,10 @@ class Runner:
         record = self.records[name]
         if record.calm is None and self._has_time():
             record.calm = self._is_calm(name)
+        if name in self._untried_scripts and self._has_time():
+            self._untried_scripts.remove(name)
+            self._try_script(name)
+            self._write()
         while record.is_open and self._has_time():
             if record.tried_short < self._short_seeds and record.seconds < self._limit_each / 2:
                 seeds = range(record.tried_short, self._short_seeds)
@@ -171,10 +182,29 @@ class Runner:
             self._write()
         if record.broken:
             _print(f"BROKEN  {name}: {record.broken}")
+        elif record.length == "script":
+            _print(f"caught  {name}: {record.text}")
         elif record.caught is not None:
             _print(f"caught  {name}: {record.length} seed {record.caught}, {record.failure}: {record.text}")
         elif record.tried >= end:
             _print(f"escaped {name}: not caught after {record.tried} long seeds")
+
+    def _try_script(self, name: str) -> None:
+        """Run the mutant's script. As with a seed, a failure counts only if the unmodified library passes."""
+        mutant, record = self._mutants[name], self.records[name]
+        record.odd.pop("script", None)
+        record.shared.pop("script", None)
+        try:
+            failed = find_failing_test(mutant, (mutant.script,))
+        except BrokenMutantError as error:
+            record.broken = str(error)
+            return
+        if not failed:
+            record.odd["script"] = f"{mutant.script} passes with the mutant"
+        elif shared := find_failing_test(replace(mutant, after=mutant.before, also=()), (mutant.script,)):
+            record.shared["script"] = f"{shared} also fails without the mutant"
+        else:
+            record.caught, record.length, record.failure, record.text = 0, "script", "script", failed
 
     def _try_seeds(self, name: str, length: str, seeds: range, limit: float) -> int:
         """Run ``seeds`` until one fails or the mutant has used ``limit`` seconds, and return the next seed."""
