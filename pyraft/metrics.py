@@ -66,7 +66,8 @@ METRICS = (
         "apply_errors_total",
         COUNTER,
         TIMES,
-        "Commands for which this server's state machine raised or returned an exception.",
+        "Commands for which this server's state machine raised or returned an exception, including its ordinary "
+        "rejections. Clients' commands to the key-value store are not counted.",
     ),
     Metric(
         "unread_apply_errors_total",

@@ -63,6 +63,7 @@ from .replicated import Replicated
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
+from .tracebacks import log_traceback
 from .versions import (
     CLOCK_RESETS,
     INITIAL_VERSION,
@@ -136,6 +137,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._store = fsm if isinstance(fsm, Store) else None
         self._table = SessionTable() if disk_state(fsm) is None else StoredSessionTable()
         self._epoch = 0
+        self._client_errors = 0
         self._check_upgrade: Callable[[int, bool], None] | None = None  # See SessionsInternals.
         self._side = Store() if store and self._store is None else None
         self.store: Store | None = self._store if self._side is None else self._side
@@ -377,6 +379,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             command_time=outcomes.command_time,
             has_stable_digest=inner.has_stable_digest,
             code_version=inner.code_version,
+            client_errors=lambda: self._client_errors,
         )
 
     def _outcome_capabilities(self) -> Capabilities:
@@ -599,12 +602,15 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if not commands:
             return
         results = self._results([command[1] for command in commands])
-        for (position, _, encodes_result, slot), (result, error) in zip(commands, results, strict=True):
+        for (position, log, encodes_result, slot), (result, error) in zip(commands, results, strict=True):
             if error is not None and (not encodes_result or self.fsm.is_fatal(error)):
                 outcomes[position] = error
             elif encodes_result:
                 encoded = pack_answer(result) if error is None else pack_refusal(error)
                 outcomes[position] = encoded if slot is None else _store_result(slot, encoded)
+                if error is not None and self._store is None:
+                    self._client_errors += 1
+                    log_traceback(self.fsm, error, f"the command at index {log.index}")
             else:
                 outcomes[position] = result
         commands.clear()

@@ -1,0 +1,63 @@
+"""Logging of the exceptions of clients' commands and queries, whose callers receive no traceback.
+
+Raising is also the normal way to reject a call, so the level is INFO, and each place is logged once.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from contextlib import suppress
+
+_log = logging.getLogger(__name__)
+
+_MAX_PLACES = 1000  # for each state machine
+_MAX_CHAIN = 4  # exceptions of one chain that make up a place
+
+_logged: dict[int, set[int]] = {}
+"""The hashes of the logged places, by the ``id`` of a state machine. An attribute would enter its snapshots."""
+
+
+def log_traceback(fsm: object, error: BaseException, source: str) -> None:
+    """Log ``error``, unless ``fsm`` has already raised its class from the same place. Thread-safe.
+
+    Store the result first, because logging runs the application's filters, handlers and ``__str__``.
+    """
+    # A failure here would happen on one member only, and must neither stop it nor change a result.
+    with suppress(Exception):
+        if error.__traceback__ is None or not _log.isEnabledFor(logging.INFO):
+            return
+        if (places := _logged.get(id(fsm))) is None:
+            weakref.finalize(fsm, _logged.pop, id(fsm), None)
+            places = _logged.setdefault(id(fsm), set())
+        if len(places) >= _MAX_PLACES or (place := _place_of(error)) in places:
+            return
+        places.add(place)
+        _log.info(
+            "%s raised an exception; repetitions from this place are not logged", source, exc_info=error
+        )
+        if len(places) == _MAX_PLACES:
+            _log.info("logged %d tracebacks; no further ones are logged until the next start", _MAX_PLACES)
+
+
+def _place_of(error: BaseException) -> int:
+    """Hash the class and the lines of ``error`` and of its causes, because one handler may wrap many bugs."""
+    chain: list[object] = []
+    link: BaseException | None = error
+    while link is not None and len(chain) < _MAX_CHAIN:
+        chain.append((type(link).__module__, type(link).__qualname__, _lines_of(link)))
+        link = link.__cause__ or link.__context__
+    return hash(tuple(chain))
+
+
+def _lines_of(error: BaseException) -> frozenset[tuple[str, int]]:
+    """Return the lines in the traceback as a set, so that the depth of a recursion makes no difference."""
+    lines: list[tuple[str, int]] = []
+    step = error.__traceback__
+    while step is not None:
+        line = step.tb_frame.f_code.co_filename, step.tb_lineno
+        if lines and line == lines[0]:
+            break  # An instance that is raised repeatedly keeps all its earlier tracebacks from here on.
+        lines.append(line)
+        step = step.tb_next
+    return frozenset(lines)
