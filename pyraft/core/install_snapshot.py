@@ -145,7 +145,7 @@ def _copy(source: SnapshotSource, sink: SnapshotSink) -> None:
         chunk = source.read(_CHUNK_BYTES)
         if not chunk:
             return
-        sink.write(chunk)
+        sink.write(bytes(chunk))  # a transport may reuse a buffer
 
 
 def on_install_snapshot(

@@ -179,7 +179,9 @@ class FsmSnapshots:
         try:
             if self._disk is None:
                 self._user_code.enter("FSM.restore")
-                restore.roll_back(self._fsm, self._user_code, self._is_stopping)
+                restore.roll_back(
+                    self._fsm, self._user_code, self._is_stopping, self._steps.store_configuration
+                )
             else:
                 self._user_code.enter("FSM.open")
                 self._disk.reopen(self._applied.index)

@@ -143,7 +143,7 @@ def copy_all(source: BinaryIO, sink: SnapshotSink, size: int, check: Callable[[]
                 f"the snapshot reader returned {type(chunk).__name__} instead of bytes; open the file in "
                 "binary mode"
             )
-        sink.write(chunk)
+        sink.write(bytes(chunk))  # the reader may reuse a buffer
         copied += len(chunk)
     if copied != size:
         count = f"more than {size}" if copied > size else str(copied)
@@ -208,12 +208,20 @@ class _CountingSink(PersistSink):
         size = len(data)
         try:
             self._before_write(size)
-            self._sink.write(data)
+            self._forward(data)
         except Exception as error:
             self.error = error
             raise
         self.size += size
         return size
+
+    def _forward(self, data: bytes) -> None:
+        if isinstance(data, bytes):
+            self._sink.write(data)
+            return
+        # A sink may keep its argument while the FSM reuses the buffer. Pieces avoid a second copy of a large one.
+        for offset in range(0, len(data), _CHUNK_BYTES):
+            self._sink.write(bytes(data[offset : offset + _CHUNK_BYTES]))
 
     def flush(self) -> None:
         try:

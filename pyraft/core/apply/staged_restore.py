@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import io
 import os
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
@@ -69,6 +70,7 @@ class StagedRestore:
         self._staged = staged
         self._is_partial = is_partial
         self._previous: FSMSnapshot | bytes | None = None
+        self._captures: deque[FSMSnapshot | bytes] = deque()  # not released yet; accessed from both threads
         self._rollback_error = ""
         self._open_previous: Callable[[], BinaryIO] | None = None
         self._decided = runtime.signal()
@@ -80,6 +82,7 @@ class StagedRestore:
             previous = user_code.call("FSM.snapshot", fsm.snapshot)
             if isinstance(previous, FSMSnapshot | bytes):
                 self._previous = previous
+                self._captures.append(previous)
             else:
                 self._rollback_error = f"FSM.snapshot returned {type(previous).__name__}"
         except BaseException as raised:  # not fatal: a broken state may be the reason for the restore
@@ -108,6 +111,7 @@ class StagedRestore:
                     self.rewritten = rewriter.rewritten_backup(self._staged.read_back)
                     if not isinstance(self.rewritten, FSMSnapshot | bytes):
                         raise TypeError(f"FSM.snapshot returned {type(self.rewritten).__name__}")
+                    self._captures.append(self.rewritten)
                 if is_on_disk:
                     read_to_end(source)
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
@@ -125,10 +129,21 @@ class StagedRestore:
     def wait(self) -> RestoreDecision:
         """Block until there is a decision. The snapshot thread always provides one, even if it fails."""
         self._decided.wait()
+        if self.decision is RestoreDecision.STOPPED:
+            self._release_captures()  # the snapshot thread may have left before ``load`` made them
         return self.decision
 
-    def roll_back(self, fsm: FSM, user_code: UserCode, is_stopping: Callable[[], bool]) -> None:
+    def roll_back(
+        self,
+        fsm: FSM,
+        user_code: UserCode,
+        is_stopping: Callable[[], bool],
+        store_configuration: Callable[[], None],
+    ) -> None:
         """Restore the previous state of ``fsm``, which may remain partial once ``is_stopping`` returns True.
+
+        Args:
+            store_configuration: Called afterward, as after any loaded snapshot, which need not include the members.
 
         Raises:
             FSMFailedError: If that fails. The server must stop; it recovers the state from disk at the next
@@ -139,6 +154,7 @@ class StagedRestore:
                 raise SnapshotFailedError(self._rollback_error or "failed to write the previous state")
             with stoppable(self._open_previous(), is_stopping) as source:
                 user_code.call("FSM.restore", fsm.restore, source)
+            store_configuration()
         except BaseException as raised:
             if is_stopping():
                 return
@@ -184,9 +200,15 @@ class StagedRestore:
     def close(self) -> None:
         """Release the captured states, and unblock the FSM thread if no decision was made."""
         self._decided.set()
-        for state in (self._previous, self.rewritten):
-            if state is not None:
-                release_state(state)
+        self._release_captures()
+
+    def _release_captures(self) -> None:
+        while True:
+            try:
+                state = self._captures.popleft()  # atomic, so only one thread gets each state
+            except IndexError:
+                return
+            release_state(state)
 
 
 class StagedSnapshot(SnapshotSink):

@@ -11,8 +11,11 @@ import pytest
 from pyraft import (
     AbortedByRestoreError,
     ConfigError,
+    ConfigurationStore,
     EnqueueTimeoutError,
+    FSMSnapshot,
     LeadershipLostError,
+    Log,
     NothingNewToSnapshotError,
     NotLeaderError,
     Raft,
@@ -25,6 +28,7 @@ from pyraft import (
 )
 from pyraft.messages import InstallSnapshotRequest
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore, SnapshotSink
+from pyraft.store import Sessions, extensions
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import (
     EXPIRING_TIMEOUT,
@@ -437,6 +441,61 @@ def test_shutdown_during_fsm_restore_keeps_old_state(tmp_path):
         raft.wait_for_leader(WAIT_TIMEOUT)
         raft.apply(b"new").result(WAIT_TIMEOUT)
         assert fsm.applied == [b"old", b"new"]
+
+
+@pytest.mark.parametrize("slow_call", [1, 2], ids=["before the load", "after the load"])
+def test_shutdown_during_a_restore_releases_each_capture_once(tmp_path, slow_call):
+    captures, capturing, go_on = [], threading.Event(), threading.Event()
+
+    class Capture(FSMSnapshot):
+        releases = 0
+
+        def persist(self, sink):
+            sink.write(b"state")
+
+        def release(self):
+            self.releases += 1
+
+    class Slow(Recorder):
+        def snapshot(self):
+            if len(captures) == slow_call:
+                capturing.set()
+                go_on.wait(WAIT_TIMEOUT)
+            captures.append(Capture())
+            return captures[-1]
+
+    with open_alone(tmp_path, Sessions(Slow())) as raft:
+        # The restore closes this session, so it also captures the state that it has loaded.
+        raft.apply_log(Log(extensions=extensions.open_session(60)), forward=True).result(WAIT_TIMEOUT)
+        raft.backup(backup := io.BytesIO()).result(WAIT_TIMEOUT)
+        restored = raft.restore(io.BytesIO(backup.getvalue()))
+        assert capturing.wait(WAIT_TIMEOUT)
+        stopped = raft.shutdown()
+        assert isinstance(restored.exception(WAIT_TIMEOUT), RaftShutdownError)
+        go_on.set()
+        stopped.result(WAIT_TIMEOUT)
+
+    assert len(captures) > slow_call and {capture.releases for capture in captures} == {1}
+
+
+def test_rollback_repeats_the_configuration(tmp_path):
+    class Router(Recorder, ConfigurationStore):
+        members = None
+
+        def store_configuration(self, index, configuration):
+            self.members = index, configuration
+
+        def restore(self, source):
+            self.members = None
+            if source.read() == b"unreadable":
+                raise ValueError("not a backup of this class")
+
+    with open_alone(tmp_path, Router()) as raft:
+        before = raft.read(lambda fsm: fsm.members, WAIT_TIMEOUT).result()
+        error = raft.restore(*external_snapshot(b"unreadable")).exception(WAIT_TIMEOUT)
+
+        assert isinstance(error, SnapshotFailedError)
+        assert before and raft.read(lambda fsm: fsm.members, WAIT_TIMEOUT).result() == before
 
 
 def test_restore_into_discarding_snapshot_store_is_rejected():

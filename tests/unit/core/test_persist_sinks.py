@@ -2,13 +2,15 @@
 
 from contextlib import closing, suppress
 from hashlib import sha256
+from types import SimpleNamespace
 
 import pytest
 
 from pyraft import FSM, FSMSnapshot, Log
 from pyraft.configuration import Configuration
 from pyraft.core.apply.events import CapturedState
-from pyraft.core.apply.persist import write_snapshot
+from pyraft.core.apply.persist import copy_all, persist, write_snapshot
+from pyraft.core.install_snapshot import _copy
 from pyraft.errors import RaftError, SnapshotFailedError
 from pyraft.fsm import capture_digest
 from pyraft.snapshots.inmem import InmemSnapshotStore
@@ -134,3 +136,25 @@ def test_data_of_a_wrapper_does_not_hide_that_the_state_was_not_written(has_stor
         snapshot_behind_sessions(generator)
     empty = snapshot_behind_sessions(lambda sink: None)
     assert snapshot_behind_sessions(lambda sink: sink.write(b"a") and generator(sink)) == empty + b"a"
+
+
+@pytest.mark.parametrize("writer", ["persist", "reader of a backup", "transport"])
+def test_a_sink_may_keep_its_argument_while_the_writer_reuses_a_buffer(monkeypatch, writer):
+    def records():
+        buffer = bytearray(3)
+        for record in b"abc", b"def":
+            buffer[:] = record
+            yield buffer
+
+    monkeypatch.setattr("pyraft.core.apply.persist._CHUNK_BYTES", 2)
+    pieces, chunks = [], records()
+    sink, source = SimpleNamespace(write=pieces.append), SimpleNamespace(read=lambda size: next(chunks, b""))
+    if writer == "persist":
+        persist(State(lambda sink: [sink.write(chunk) for chunk in chunks]), sink)
+        assert max(map(len, pieces)) == 2
+    elif writer == "transport":
+        _copy(source, sink)
+    else:
+        copy_all(source, sink, 6, lambda: None)
+
+    assert b"".join(pieces) == b"abcdef" and {*map(type, pieces)} == {bytes}
