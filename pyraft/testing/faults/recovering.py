@@ -19,6 +19,7 @@ from ...log import Log
 from ...recovery import recover_cluster
 from ..checkers.futures import ApiCallKind
 from ..harness.calls import call_api
+from ..harness.hooks import Hooks
 from ..sim.network import SimTransport
 from ..sim.runtime import SimRuntime
 from ..sim.stores import SimSnapshotStore, SimStore
@@ -109,7 +110,8 @@ def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None)
 def _make_recovery_fsm(cluster: SimCluster) -> FSM:
     """Return a new state machine that rejects the same commands as the servers' state machines."""
     fsm = cluster.make_fsm()
-    own_apply = fsm.apply
+    hooks = Hooks(fsm)
+    own_apply = hooks.original("apply")
 
     def apply(log: Log) -> Any:
         rejection, result = cluster.refusal(log.data), None
@@ -119,7 +121,8 @@ def _make_recovery_fsm(cluster: SimCluster) -> FSM:
             raise rejection
         return result
 
-    fsm.apply = apply  # type: ignore[method-assign]
+    hooks.install("apply", apply)
+    hooks.install("restore", hooks.original("restore"))  # It may replace all attributes.
     return fsm
 
 

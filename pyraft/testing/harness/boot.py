@@ -31,6 +31,7 @@ from ..sim.stores import (
 )
 from ..sim.tasks import TaskGroup
 from ..sim_kv import CommandRefused
+from .hooks import Hooks
 from .on_disk import WatchedState
 
 
@@ -110,7 +111,8 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
 
 def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:
     """Wrap the methods of ``fsm`` for the checker and the faults, without modifying its class."""
-    original_apply = fsm.apply
+    hooks = Hooks(fsm)
+    original_apply = hooks.original("apply")
 
     def before_apply(log: Log) -> None:
         runtime.enter()
@@ -136,7 +138,7 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
             raise injected_error
         return result
 
-    original_restore = fsm.restore
+    original_restore = hooks.original("restore")
 
     def restore(source: BinaryIO) -> None:
         runtime.enter()
@@ -157,9 +159,9 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
             )
         runtime.enter()
 
-    fsm.restore = restore  # type: ignore[method-assign]
+    hooks.install("restore", restore)
     if isinstance(fsm, BatchingFSM):
-        original_apply_batch = fsm.apply_batch
+        original_apply_batch = hooks.original("apply_batch")
 
         def apply_batch(logs: Sequence[Log]) -> Sequence[Any]:
             before_apply(logs[0])
@@ -169,7 +171,7 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
                 for log, error in zip(logs, injected_errors, strict=True)
                 if error is None or error.has_applied
             ]
-            results = original_apply_batch(to_apply) if to_apply else ()
+            results: Sequence[Any] = original_apply_batch(to_apply) if to_apply else ()
             if len(results) != len(to_apply):
                 return results  # the library reports this error
             result_by_index = {log.index: value for log, value in zip(to_apply, results, strict=True)}
@@ -183,9 +185,9 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
             runtime.enter()
             return all_results
 
-        fsm.apply_batch = apply_batch  # type: ignore[method-assign]
+        hooks.install("apply_batch", apply_batch)
     else:
-        fsm.apply = apply  # type: ignore[method-assign]
+        hooks.install("apply", apply)
 
 
 def _is_fatal(fsm: FSM, error: Exception) -> bool:

@@ -1,0 +1,63 @@
+"""The simulator's replacements for methods of a state machine, which the machine's own code does not see.
+
+They are attributes of the instance, whereas ``snapshot`` may serialize all attributes, and ``restore`` may replace
+them. ``digest`` is never replaced, because an instance attribute of that name disables state verification.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from types import MethodType
+from typing import Any
+
+from ...fsm import FSM, disk_state
+
+
+class Hooks:
+    """The replaced methods of one state machine."""
+
+    def __init__(self, fsm: FSM) -> None:
+        self._fsm = fsm
+        self._installed: dict[str, Callable[..., Any]] = {}
+        # pyraft's classes call their own replaced methods, and a state on disk does not consist of attributes.
+        self._hides = not hasattr(type(fsm), "_pyraft_capabilities") and disk_state(fsm) is None
+        if self._hides and "snapshot" not in vars(fsm):
+            self._hook_snapshot()
+
+    def original(self, name: str) -> Callable[..., Any]:
+        """Return a function that calls the current method ``name``, with all hooks hidden."""
+        method: Callable[..., Any] = getattr(self._fsm, name)
+        return (lambda *args: self._call(self._fsm, method, *args)) if self._hides else method
+
+    def install(self, name: str, hook: Callable[..., Any]) -> None:
+        """Make the server call ``hook`` in place of the method ``name``."""
+        self._installed[name] = hook
+        if self._hides:
+            vars(self._fsm)[name] = hook  # The class may forbid assignments, or store them in its state.
+        else:
+            setattr(self._fsm, name, hook)
+
+    def _hook_snapshot(self) -> None:
+        def snapshot(fsm: FSM, /, *args: Any, **kwargs: Any) -> Any:
+            return self._call(fsm, lambda: type(fsm).snapshot(fsm, *args, **kwargs))
+
+        if inspect.isfunction(inspect.getattr_static(self._fsm, "snapshot")):
+            self.install("snapshot", MethodType(snapshot, self._fsm))  # A deep copy binds it to the copy.
+
+    def _call(self, fsm: FSM, function: Callable[..., Any], *args: Any) -> Any:
+        attributes = vars(fsm)
+        hidden = {
+            name: attributes.pop(name)
+            for name, hook in self._installed.items()
+            if _unbound(attributes.get(name)) is _unbound(hook)  # A test may have assigned its own method.
+        }
+        try:
+            return function(*args)
+        finally:
+            for name, hook in hidden.items():
+                vars(fsm).setdefault(name, hook)  # The function may have replaced ``__dict__``.
+
+
+def _unbound(method: object) -> object:
+    return method.__func__ if isinstance(method, MethodType) else method
