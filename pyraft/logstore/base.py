@@ -14,12 +14,15 @@ from ..runtime.overrides import optional
 class LogStore(ABC):
     """Durable storage for the log of one server.
 
-    The abstract methods are enough for a safe store. One thread (the server's main thread) writes, and any
-    number of threads read concurrently. A read that races with a deletion must return intact entries or raise
-    LogNotFoundError.
+    The abstract methods are enough for a safe store. Only one thread writes at a time: at startup the one that
+    opens the server, and from then on the server's main thread. Any number of threads read concurrently. A read
+    that races with a deletion must return intact entries or raise LogNotFoundError.
 
     Once a write method returns, the change must survive a power failure. A write that fails may raise any
     exception, and may leave only what a crash could leave. The server then stops with StorageError.
+
+    When it opens, the store must sync what it finds. A process that died between a write and its sync leaves
+    entries in the page cache only, and the server acknowledges them without another write.
 
     Persist the ``index``, ``term``, ``type``, ``data``, ``extensions`` and ``appended_at`` of each entry, and
     pass them to ``Log`` when reading it, with the type as a ``LogType``. The numbers fit in signed 64-bit
@@ -205,6 +208,8 @@ class LogStore(ABC):
 
 class StableStore(ABC):
     """Durable storage for small values, such as the current term and vote. Each write is atomic and durable.
+
+    When it opens, the store must sync what it finds, because the server acts on a vote without writing it again.
 
     Attributes:
         in_use_by: The ID of the server in this process that is using the store, or None.

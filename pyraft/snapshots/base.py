@@ -121,6 +121,12 @@ class SnapshotSink(ABC):
 class SnapshotStore(ABC):
     """Storage for the snapshots of one server.
 
+    The store must be thread-safe. Only one thread uses a sink at a time, but another thread than its creator may
+    write or close it.
+
+    A shutdown does not wait for a slow snapshot that is arriving from the leader, so the store and that sink can
+    still be called afterward. Such a call may raise any exception.
+
     Attributes:
         directory: The directory that holds the store's files, or None.
     """

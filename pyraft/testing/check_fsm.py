@@ -12,12 +12,15 @@ from __future__ import annotations
 import io
 import logging
 import sys
+import threading
 import warnings
 from collections.abc import Callable, Iterable
+from concurrent.futures import wait
 from itertools import pairwise
 from types import ModuleType
 from typing import Any, BinaryIO, cast
 
+from ..configuration import Configuration
 from ..errors import ConfigError
 from ..fsm import FSM, FSMSnapshot, capabilities_of, capture_digest, check_versioned, disk_state, has_digest
 from ..log import Log
@@ -34,6 +37,7 @@ from .conformance.fsm import (
     _digest,
     _feed,
     _FsmFixture,
+    _in_background,
     _on_another_thread,
     _outcome,
     _parts,
@@ -47,6 +51,8 @@ from .conformance.on_disk import ON_DISK_CONTRACTS, apply_does_not_commit, metad
 from .conformance.report import Report
 
 _log = logging.getLogger(__name__)
+
+_PATIENCE = 2.0  # seconds after which a restore() is assumed to wait for the checking thread
 
 
 def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
@@ -454,6 +460,82 @@ def restore_handles_short_reads(fixture: _FsmFixture) -> None:
             )
 
 
+def restored_state_works_on_another_thread(fixture: _FsmFixture) -> None:
+    """Whatever restore() creates can be used by another thread.
+
+    At startup, restore() runs on the thread that opens the server, and later commands run on the FSM thread.
+    Avoid threading.local(), and pass check_same_thread=False to sqlite3.connect().
+    """
+    if disk_state(fsm := fixture.make()) is not None:
+        return  # Every contract opens such a state on another thread.
+    half = len(fixture.commands) // 2
+    taken, rest = _persisted(fixture.make_with_commands(half).snapshot()), fixture.logs()[half:]
+    restoring = _in_background(lambda: _restore(fsm, taken))
+    if not wait([restoring], _PATIENCE).done:
+        return  # It may be unpickling a class whose module this thread is still importing.
+    restoring.result()
+    # Only the thread differs, so that no other defect of restore() is blamed on it.
+    twin, where = _restore(fixture.make(), taken), "after a restore on another thread"
+    fixture.compare(_feed(fsm, rest), _feed(twin, rest), half, where)
+    _expect_state(_state(fsm), _state(twin), where)
+
+
+def snapshot_survives_a_restore(fixture: _FsmFixture) -> None:
+    """An FSMSnapshot still persists the captured state after restore() has loaded another one.
+
+    The leader writes such a capture to undo a failed restore, and a follower can receive a snapshot while it
+    writes its own. Let restore() assign new containers instead of clearing the old ones.
+    """
+    if disk_state(fsm := fixture.make_with_commands()) is not None:
+        return
+    initial, expected = _persisted(fixture.make().snapshot()), _state(fsm)
+    if not isinstance(captured := fsm.snapshot(), FSMSnapshot):
+        return
+    has_returned = threading.Event()
+
+    def persist_afterward() -> bytes:
+        if not has_returned.wait(_PATIENCE):
+            _log.warning(
+                "%s.restore() seems to wait for the release of an earlier FSMSnapshot. If so, Raft.restore hangs",
+                type(fsm).__name__,
+            )
+        return _persisted(captured)
+
+    persisting = _in_background(persist_afterward)
+    try:
+        _restore(fsm, initial)
+    finally:
+        has_returned.set()
+    _expect_state(persisting.result(), expected, "in a snapshot that was persisted after a restore")
+
+
+def repeated_configuration_has_no_effect(fixture: _FsmFixture) -> None:
+    """Repeating the latest call of store_configuration() does not change the state.
+
+    Only a server that has loaded a snapshot repeats that call, so it would diverge from the others. If the method
+    counts or reassigns something, keep its arguments in the snapshot, and return if they are the same again.
+    """
+    fsm, members = fixture.make(), Configuration.of_voters({"n1": "127.0.0.1:7000"})
+    if (receiver := capabilities_of(fsm).configuration_store) is None:
+        return
+    try:
+        receiver.store_configuration(1, members)
+    except Exception:
+        return  # The class may accept only the members of its real cluster.
+    _feed(fsm, fixture.logs())
+    before = _state(fsm)
+    receiver.store_configuration(1, members)
+    _commit(fsm)
+    after = _state(fsm)
+    if sorted(after) != sorted(before):  # Members that are stored again may only move within the snapshot.
+        _expect_state(after, before, "after the second call")
+
+
+def _expect_state(actual: bytes, expected: bytes, where: str) -> None:
+    if actual != expected:
+        raise _ContractViolation(f"{where}, the state differs: {_describe_difference(actual, expected)}")
+
+
 def digest_depends_only_on_state(fixture: _FsmFixture) -> None:
     """Equal states have equal digests, whether they were restored from a snapshot or not.
 
@@ -555,6 +637,9 @@ CONTRACTS: tuple[Callable[[_FsmFixture], None], ...] = (
     restore_matches_replay,
     restore_discards_previous_state,
     restore_handles_short_reads,
+    restored_state_works_on_another_thread,
+    snapshot_survives_a_restore,
+    repeated_configuration_has_no_effect,
     digest_depends_only_on_state,
     digest_is_point_in_time,
     deterministic_across_processes,

@@ -11,7 +11,9 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
 from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
@@ -328,6 +330,21 @@ def _on_another_thread(function: Callable[[], Any]) -> Any:
     if error is not None:
         raise error
     return value
+
+
+def _in_background(function: Callable[[], Any]) -> Future[Any]:
+    """Start ``function`` with the caller's context variables, on a thread that may be abandoned if it blocks."""
+    outcome: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(function())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    context = copy_context()
+    threading.Thread(target=lambda: context.run(run), name="check-fsm", daemon=True).start()
+    return outcome
 
 
 def _digest(fsm: FSM) -> str | None:

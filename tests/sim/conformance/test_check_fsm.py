@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import datetime
 import importlib
 import io
@@ -13,6 +14,7 @@ import sqlite3
 import struct
 import subprocess
 import sys
+import threading
 import time
 import uuid
 from pathlib import Path
@@ -20,7 +22,7 @@ from time import time as seconds_since_1970
 
 import pytest
 
-from pyraft import FSM, BatchingFSM, ConfigError, FSMSnapshot
+from pyraft import FSM, BatchingFSM, ConfigError, ConfigurationStore, FSMSnapshot
 from pyraft.testing import KvFsm, check_fsm
 from pyraft.testing.conformance.common import describe
 from pyraft.testing.sim_kv import encode_command
@@ -103,7 +105,23 @@ class UsesEntryTimestamp(Sums):
         return super().apply(log), log.appended_at, log.index, log.term, {"a set", "of texts"}
 
 
-GOOD = [Sums, Streams, Batches, Pickles, Lengths, UsesEntryTimestamp]
+class MovesItsMembers(Sums, ConfigurationStore):
+    """A correct state machine whose snapshot has another order after a repeated configuration."""
+
+    def store_configuration(self, index, configuration):
+        self.sums.pop("members", None)
+        self.sums["members"] = len(configuration.servers)
+
+    def snapshot(self):
+        return json.dumps(self.state()).encode()
+
+
+class KnowsItsMembers(Sums, ConfigurationStore):
+    def store_configuration(self, index, configuration):
+        self.count += {"berlin": 0}[configuration.servers[0].id]
+
+
+GOOD = [Sums, Streams, Batches, Pickles, Lengths, UsesEntryTimestamp, MovesItsMembers, KnowsItsMembers]
 
 
 # ── deliberately broken state machines ──
@@ -395,7 +413,60 @@ class BoundToOneThread(Sums):
         return super().apply(log)
 
 
+class ConnectsInRestore(Sums):
+    database = None
+
+    def apply(self, log):
+        if self.database is not None:
+            self.database.execute("select 1")
+        return super().apply(log)
+
+    def restore(self, source):
+        super().restore(source)
+        self.database = sqlite3.connect(":memory:")
+
+
+class CountsPerThread(Sums):
+    count = property(lambda self: getattr(self.local, "count", 0))
+    count = count.setter(lambda self, value: setattr(self.local, "count", value))
+
+    def __init__(self):
+        self.local = threading.local()
+        super().__init__()
+
+    def restore(self, source):
+        super().restore(source)
+        self.count = vars(self).pop("count")
+
+
+class RefillsASharedList(Sums):
+    """A state machine that only appends, so that a capture needs just the length of its list."""
+
+    def __init__(self):
+        self.rows = []
+
+    def apply(self, log):
+        self.rows.append(log.index)
+
+    def snapshot(self):
+        captured, rows, count = Copy({}), self.rows, len(self.rows)
+        captured.persist = lambda sink: sink.write(json.dumps(rows[:count]).encode())
+        return captured
+
+    def restore(self, source):
+        self.rows[:] = json.loads(source.read())
+
+
+class CountsConfigurations(Sums, ConfigurationStore):
+    def store_configuration(self, index, configuration):
+        self.count += 1
+
+
 BROKEN = {
+    ConnectsInRestore: ("restored_state_works_on_another_thread", "command 16 .*created in a thread"),
+    CountsPerThread: ("restored_state_works_on_another_thread", "the state differs"),
+    RefillsASharedList: ("snapshot_survives_a_restore", "persisted after a restore"),
+    CountsConfigurations: ("repeated_configuration_has_no_effect", "after the second call"),
     StopsAtABadCommand: ("commands_are_not_fatal", "is_fatal"),
     ExitsAtABadCommand: ("commands_are_not_fatal", "SystemExit"),
     RaisesFromABatch: ("commands_are_not_fatal", r"apply_batch\(\) raised ValueError"),
@@ -454,6 +525,39 @@ def test_broken_state_machine_is_rejected_with_the_violated_contract(kind, findi
         check_fsm(kind if contract == "deterministic_across_processes" else lambda: kind(), COMMANDS)
     assert type(rejected.value) is AssertionError
     assert rejected.match(f"{contract}: .*{text}.* Contract: ")
+
+
+def test_restore_that_waits_for_a_capture_or_for_the_checking_thread_passes(monkeypatch, caplog):
+    class Waits(Streams):
+        def __init__(self):
+            super().__init__()
+            self.lock = threading.Lock()
+
+        def snapshot(self):
+            self.lock.acquire()
+            captured = super().snapshot()
+            captured.release = self.lock.release
+            return captured
+
+        def restore(self, source):
+            with importing, self.lock:
+                super().restore(source)
+
+    monkeypatch.setattr(checks, "_PATIENCE", 0.01)
+    with (importing := threading.RLock()):
+        check_fsm(Waits, COMMANDS)
+    assert "Waits.restore() seems to wait" in caplog.text
+
+
+def test_restore_sees_the_context_variables_of_the_caller():
+    class Reads(Sums):
+        def restore(self, source):
+            settings.get()
+            super().restore(source)
+
+    settings = contextvars.ContextVar("settings")
+    settings.set({})
+    check_fsm(Reads, COMMANDS)
 
 
 def test_single_command_is_enough_for_the_check():
