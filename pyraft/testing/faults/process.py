@@ -97,7 +97,7 @@ class Stop(Crash):
         delay, server.fsm_delay = server.fsm_delay, rng.choice([server.fsm_delay, 0.02, 0.2])
         cluster.scheduler.sleep(rng.random() * 0.3)  # let a backlog build up for the shutdown to abandon
         can_stop = not server.is_frozen and not cluster.scheduler.is_holding
-        if server.is_serving and can_stop:
+        if server.is_serving and can_stop and cluster._faults_active:  # the final checks may have begun
             cluster.stop(server)
         if server.fsm_delay:  # zero means that the delay was cleared in the meantime
             server.fsm_delay = delay
