@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import weakref
-from contextlib import suppress
 
 _log = logging.getLogger(__name__)
 
@@ -23,8 +22,7 @@ def log_traceback(fsm: object, error: BaseException, source: str) -> None:
 
     Store the result first, because logging runs the application's filters, handlers and ``__str__``.
     """
-    # A failure here would happen on one member only, and must neither stop it nor change a result.
-    with suppress(Exception):
+    try:
         if error.__traceback__ is None or not _log.isEnabledFor(logging.INFO):
             return
         if (places := _logged.get(id(fsm))) is None:
@@ -38,6 +36,8 @@ def log_traceback(fsm: object, error: BaseException, source: str) -> None:
         )
         if len(places) == _MAX_PLACES:
             _log.info("logged %d tracebacks; no further ones are logged until the next start", _MAX_PLACES)
+    except Exception:  # noqa: S110  (it happens on one member only, so it must not stop it or change a result)
+        pass
 
 
 def _place_of(error: BaseException) -> int:

@@ -464,7 +464,7 @@ def restored_state_works_on_another_thread(fixture: _FsmFixture) -> None:
     """Whatever restore() creates can be used by another thread.
 
     At startup, restore() runs on the thread that opens the server, and later commands run on the FSM thread.
-    Avoid threading.local(), and pass check_same_thread=False to sqlite3.connect().
+    Avoid threading.local(), and open a SQLite connection with check_same_thread=False.
     """
     if disk_state(fsm := fixture.make()) is not None:
         return  # Every contract opens such a state on another thread.

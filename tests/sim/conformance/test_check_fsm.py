@@ -121,7 +121,7 @@ class KnowsItsMembers(Sums, ConfigurationStore):
         self.count += {"berlin": 0}[configuration.servers[0].id]
 
 
-GOOD = [Sums, Streams, Batches, Pickles, Lengths, UsesEntryTimestamp, MovesItsMembers, KnowsItsMembers]
+GOOD = [Sums, Streams, Batches, Pickles, Lengths, UsesEntryTimestamp]
 
 
 # ── deliberately broken state machines ──
@@ -462,11 +462,13 @@ class CountsConfigurations(Sums, ConfigurationStore):
         self.count += 1
 
 
-BROKEN = {
+BROKEN_AROUND_RESTORE = {
     ConnectsInRestore: ("restored_state_works_on_another_thread", "command 16 .*created in a thread"),
     CountsPerThread: ("restored_state_works_on_another_thread", "the state differs"),
     RefillsASharedList: ("snapshot_survives_a_restore", "persisted after a restore"),
     CountsConfigurations: ("repeated_configuration_has_no_effect", "after the second call"),
+}
+BROKEN = {
     StopsAtABadCommand: ("commands_are_not_fatal", "is_fatal"),
     ExitsAtABadCommand: ("commands_are_not_fatal", "SystemExit"),
     RaisesFromABatch: ("commands_are_not_fatal", r"apply_batch\(\) raised ValueError"),
@@ -527,7 +529,17 @@ def test_broken_state_machine_is_rejected_with_the_violated_contract(kind, findi
     assert rejected.match(f"{contract}: .*{text}.* Contract: ")
 
 
-def test_restore_that_waits_for_a_capture_or_for_the_checking_thread_passes(monkeypatch, caplog):
+@pytest.mark.parametrize(("kind", "finding"), BROKEN_AROUND_RESTORE.items())
+def test_mistake_around_restore_is_rejected(kind, finding):
+    test_broken_state_machine_is_rejected_with_the_violated_contract(kind, finding)
+
+
+@pytest.mark.parametrize("kind", [Streams, MovesItsMembers, KnowsItsMembers])
+def test_harmless_habit_around_restore_passes(kind):
+    check_fsm(lambda: kind(), COMMANDS)
+
+
+def test_restore_that_waits_passes(monkeypatch, caplog):
     class Waits(Streams):
         def __init__(self):
             super().__init__()
