@@ -13,7 +13,8 @@ from tests.support.project import PROJECT
 
 # Fragments use names from the surrounding text, and may import packages that are not installed.
 PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'
-EXAMPLES = sorted((PROJECT / "examples").rglob("*.py"))
+# `make types` checks examples/workers, whose modules have the same names as those of other examples.
+EXAMPLES = sorted({*PROJECT.glob("examples/**/*.py")} - {*PROJECT.glob("examples/workers/**/*.py")})
 
 
 def check(*files):
@@ -47,9 +48,9 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         files[-1].write_text(PARTIAL + block.code)
 
     files += EXAMPLES
-    # The second release of the tutorial reuses the names of its modules, and the gunicorn page has its own `web`.
-    pages = "docs_tutorial_release_a_change", "docs_how_to_run_under_gunicorn"
-    second = [path for path in files if path.parent.name == "release2" or path.name.startswith(pages)]
+    # The second release of the tutorial reuses the names of its modules.
+    page = "docs_tutorial_release_a_change"
+    second = [path for path in files if path.parent.name == "release2" or path.name.startswith(page)]
     for output in check(*(path for path in files if path not in second)), check(*second):
         assert output.startswith("Success: "), output
 

@@ -169,8 +169,8 @@ def test_gunicorn_deploys_and_rolls_back_through_a_symlink(site):
             site.wait_for(lambda page: page["version"] == version, f"release {version} serves")  # noqa: B023
 
 
-def test_commands_of_the_how_to_page_deploy_and_go_back(site):
-    page = (ROOT / "docs" / "how-to" / "run-under-gunicorn.md").read_text(encoding="utf-8")
+def test_commands_of_the_reference_page_deploy_and_go_back(site):
+    page = (ROOT / "docs" / "reference" / "embed.md").read_text(encoding="utf-8")
     blocks = [block.code for block in blocks_of(page, "page") if "/srv/myapp" in block.code]
     start, deploy = (code.replace("/srv/myapp", str(site.home)) for code in blocks)
     source = EMBED.replace('"data"', 'os.environ["DATA"]') + COUNTER_APP

@@ -1,0 +1,19 @@
+from collections.abc import Iterator
+from pathlib import Path
+
+import cluster
+import dev
+import pytest
+
+from pyraft.server import Server
+
+cluster.client().close()  # Otherwise, code outside the fixture would write to a running development member.
+
+
+@pytest.fixture(autouse=True)
+def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    """Give each test an empty state, and accept the token "dev". The periodic tasks do not run."""
+    monkeypatch.setattr(cluster.settings, "callers", dev.CALLERS)
+    with dev.lone_member(tmp_path / "member") as server:
+        cluster.use(server.client())
+        yield server

@@ -1,0 +1,21 @@
+"""The state machine with the reads that workers need. The member imports it, so it uses no web framework."""
+
+from seats import Record, Seats
+
+from pyraft import query
+
+
+class ReadableSeats(Seats):
+    version = 1  # The second release of Seats makes this a part of its state.
+
+    @query
+    def lookup(self, seat: str) -> Record:
+        return self.get(seat)
+
+    @query
+    def has_overdue(self, now: float) -> bool:
+        return bool(self.overdue(now))
+
+    @query
+    def active_version(self) -> int:
+        return self.version
