@@ -11,6 +11,7 @@ import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import sha256
+from inspect import signature
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -47,9 +48,11 @@ if HOME:
     DATA = Path(HOME, "data")
     settings = Settings(**tomllib.loads(Path(HOME, "settings.toml").read_text("utf-8-sig")))
 else:
-    DATA, settings = RELEASE / "dev-data", Settings(tls=[], member={})
-# Build these at import, so that `deploy` finds a mistake while the old release is still serving.
+    DATA, settings = RELEASE / "dev-data", Settings(tls=[], member={"id": "dev"})
+# Check these at import, so that `deploy` finds a mistake while the old release is still serving.
 CONFIG, TLS = Config(**settings.config), Tls.from_files(*settings.tls) if settings.tls else None
+MEMBER = {"fsm": ReadableSeats, "config": CONFIG, "tls": TLS, "timeout": 5, **settings.member}
+signature(embed).bind(DATA, **MEMBER)
 needed_version = vars(seats)["needed_version"] if ReadableSeats.code_version > 1 else lambda *_: 1
 SOCKET = f"unix:{DATA}/member.sock"
 
@@ -73,7 +76,7 @@ def start() -> None:
     if not HOME or not DATA.is_absolute():
         raise RuntimeError("set SEATS_HOME to the absolute path of the directory that contains settings.toml")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    use(embed(DATA, fsm=ReadableSeats, config=CONFIG, tls=TLS, timeout=5, **settings.member))
+    use(embed(DATA, **MEMBER))
     (DATA / "release").write_text(f"{RELEASE}\n")  # This tells `deploy` that the member has this code.
     start_tasks()
 
@@ -117,9 +120,9 @@ def authenticate(authorization: str | None) -> str:
     raise RequestError(401, "send a known token")
 
 
-def bounded(name: str, text: str | None, limit: int = 100) -> str:
-    if not text or len(text) > limit:
-        raise RequestError(422, f"{name} must have 1 to {limit} characters")
+def bounded(name: str, text: object, limit: int = 100) -> str:
+    if not isinstance(text, str) or not 0 < len(text) <= limit:  # A JSON body can contain any type.
+        raise RequestError(422, f"{name} must be a string of 1 to {limit} characters")
     return text
 
 

@@ -120,6 +120,19 @@ def test_the_tests_of_a_copy_pass_with_both_frameworks_and_leave_no_state(tmp_pa
     assert not (project / "dev-data").exists()
 
 
+@pytest.mark.parametrize("after", ["run_tasks = true", 'id = "n1"', "stop_on_divergence = true"])
+def test_a_mistyped_setting_fails_the_import_that_deploy_checks(tmp_path, after):
+    settings = (project := copy_project(tmp_path)) / "settings.toml"
+    edit(settings, "tls = [", "tls = []  # ")
+    edit(settings, after, f"{after}\nmistyped = 1")
+    env = environment(tmp_path) | {"SEATS_HOME": str(project)}
+    done = subprocess.run(
+        [sys.executable, "-m", "cluster"], cwd=project, env=env, capture_output=True, text=True
+    )
+
+    assert done.returncode and "'mistyped'" in done.stderr and not (project / "data").exists()
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.parametrize("command", DEVELOP.splitlines(), ids=["flask", "django"])
