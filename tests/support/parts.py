@@ -25,6 +25,7 @@ QUICK = (
     "tests/integration/server/test_hosts.py",
     "tests/integration/server/test_http.py",
     "tests/integration/server/test_join.py::test_interrupted_rebuild_does_not_take_an_old_configuration_for_its_success",
+    "tests/integration/server/test_join.py::test_join_ends_if_only_its_response_is_lost",
     "tests/integration/server/test_log_age.py",
     "tests/integration/server/test_plain_queries.py",
     "tests/integration/server/test_sqlite_commands.py",

@@ -158,10 +158,11 @@ def test_an_instance_that_is_raised_again_has_only_its_latest_place(logged):
     def other_place():
         raise SOLD_OUT
 
-    sessions = Sessions(Plain())
-    for action in [lambda: throw(SOLD_OUT), other_place] * 3:
-        apply(sessions, action)
-    assert len(logged()) == 2
+    actions = [lambda: throw(SOLD_OUT), other_place] * 2
+    for sessions in Sessions(Plain()), Sessions(Plain()):  # For the second, the traceback has both places.
+        for action in actions:
+            apply(sessions, action)
+    assert len(logged()) == 4
 
 
 def test_the_places_are_bounded(logged, caplog, monkeypatch):

@@ -443,7 +443,7 @@ def test_shutdown_during_fsm_restore_keeps_old_state(tmp_path):
         assert fsm.applied == [b"old", b"new"]
 
 
-@pytest.mark.parametrize("slow_call", [1, 2], ids=["before the load", "after the load"])
+@pytest.mark.parametrize("slow_call", [1, 2, 0], ids=["before the load", "after the load", "after the end"])
 def test_shutdown_during_a_restore_releases_each_capture_once(tmp_path, slow_call):
     captures, capturing, go_on = [], threading.Event(), threading.Event()
 
@@ -458,7 +458,7 @@ def test_shutdown_during_a_restore_releases_each_capture_once(tmp_path, slow_cal
 
     class Slow(Recorder):
         def snapshot(self):
-            if len(captures) == slow_call:
+            if len(captures) == slow_call > 0:
                 capturing.set()
                 go_on.wait(WAIT_TIMEOUT)
             captures.append(Capture())
@@ -469,9 +469,9 @@ def test_shutdown_during_a_restore_releases_each_capture_once(tmp_path, slow_cal
         raft.apply_log(Log(extensions=extensions.open_session(60)), forward=True).result(WAIT_TIMEOUT)
         raft.backup(backup := io.BytesIO()).result(WAIT_TIMEOUT)
         restored = raft.restore(io.BytesIO(backup.getvalue()))
-        assert capturing.wait(WAIT_TIMEOUT)
+        assert capturing.wait(WAIT_TIMEOUT) if slow_call else not restored.exception(WAIT_TIMEOUT)
         stopped = raft.shutdown()
-        assert isinstance(restored.exception(WAIT_TIMEOUT), RaftShutdownError)
+        assert isinstance(restored.exception(WAIT_TIMEOUT), RaftShutdownError) is bool(slow_call)
         go_on.set()
         stopped.result(WAIT_TIMEOUT)
 
