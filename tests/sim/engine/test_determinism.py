@@ -6,8 +6,10 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 
 from pyraft.testing import SimCluster, draw_faults
+from pyraft.testing.service.cluster import ServiceCluster
 
 PROGRAM = """
 from tests.sim.engine.test_determinism import digest, trace
@@ -75,3 +77,21 @@ def test_runs_under_two_hash_seeds_are_equal():
         outputs.append(done.stdout)
 
     assert outputs[0] == outputs[1]
+
+
+def test_simulated_client_closes_its_streams_in_the_order_of_their_creation():
+    """In a set, their order would depend on their addresses."""
+
+    class Stream:
+        def close(self):
+            closed.append(self)
+
+    with ServiceCluster(1, 1) as cluster:
+        cluster.client(1)
+        client, streams, closed = cluster.actors[0]._new_client(), [Stream() for _ in range(50)], []
+        Random(1).shuffle(streams)
+        for stream in streams:
+            client._context._streams.add(stream)
+        cluster.scheduler.spawn("close", client._context.close, cluster.actors[0].runtime.group)
+        cluster.run_until(lambda: len(closed) == len(streams))
+    assert closed == streams
