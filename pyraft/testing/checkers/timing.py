@@ -40,6 +40,9 @@ _SLACK = 0.2  # Seconds allowed for late checks, slow clocks and threads that wa
 _SLOWEST_CLOCK = 0.9  # A lower bound on the rate of a simulated clock, relative to true time.
 _STRICT_SLACK = 0.01  # Replaces _SLACK if no fault affects clocks or disks and line preemption is off.
 _TRANSFER_SLACK = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
+_TRANSFER_COMMITS = (
+    10  # A transfer also waits for two commit times before TimeoutNow, and for eight after it.
+)
 _COMPACTION_TIMEOUT = 1.0  # Seconds for each compaction step.
 _STOP_TIMEOUT = 3.0  # Seconds for a server's threads to exit after it stops itself.
 
@@ -91,6 +94,7 @@ class TimingChecker:
         self._requested_at: dict[tuple[TaskGroup, str], float] = {}
         # The leader's replication state for the peer, and its contact time, at the previous request.
         self._contacts: dict[tuple[TaskGroup, str], tuple[object, float]] = {}
+        self._slowest_commit: dict[str, float] = {}  # Seconds, in the last term that each server led.
         # The first index of each log that is due for compaction, and since when it has been due.
         self._uncompacted: dict[str, tuple[int, Instant]] = {}
         self.is_strict = False
@@ -106,6 +110,7 @@ class TimingChecker:
     def elected(self, server: str) -> None:
         """Give a new leader one lease timeout to reach its peers."""
         self._responses[server] = {}
+        self._slowest_commit[server] = 0.0
         self.voters_changed(server)
 
     def voters_changed(self, leader: str) -> None:
@@ -127,6 +132,8 @@ class TimingChecker:
     def request_sent(self, src: SimServer, dst: SimServer, request: AnyRequest) -> None:
         """Check a request from ``src`` to ``dst``."""
         self._stalled_disks.request_sent(src, dst.id, request)
+        if src.raft is not None and (leadership := src.raft._node.context.leadership) is not None:
+            self._slowest_commit[src.id] = max(self._slowest_commit.get(src.id, 0.0), leadership.commit_s)
         if isinstance(request, AppendEntriesRequest):
             self._check_contact(src, dst.id)
             self._requested_at[src.group, dst.id] = src.clock.read()
@@ -224,6 +231,12 @@ class TimingChecker:
             return 0.0
         return self._cluster.scheduler.time - max(since, self._cluster.scheduler.held_until)
 
+    def transfer_extension(self, server: SimServer) -> float:
+        """Return the seconds that slow commits may add to a pending transfer, or zero if there is none."""
+        if not self._checker.api_calls.transfers(server.group):
+            return 0.0
+        return _TRANSFER_COMMITS * self._slowest_commit.get(server.id, 0.0) / _SLOWEST_CLOCK
+
     def _check_server(self, server: SimServer) -> None:
         config, id = self._cluster.config, server.id
         seen = self._checker.seen(id)
@@ -284,14 +297,14 @@ class TimingChecker:
             )
 
     def _check_transfers(self, server: SimServer) -> None:
-        """Check that a leadership transfer completes within two election timeouts, whatever its outcome."""
+        """Check that a leadership transfer completes in time, whatever its outcome."""
         timeout = 2 * self._cluster.config.election_timeout / _SLOWEST_CLOCK + _TRANSFER_SLACK
         for call in self._checker.api_calls.transfers(server.group):
             # The notifier resolves the future, and a fault may have delayed it in an earlier callback.
             scheduler = self._cluster.scheduler
             notifiers = [task for task in scheduler.tasks(server.group) if task.name.endswith("-notify")]
             held = sum(task.held_for(scheduler.time) for task in notifiers)
-            if (waited := self._since(server.id, call.at)) > timeout + held:
+            if (waited := self._since(server.id, call.at)) > timeout + held + self.transfer_extension(server):
                 self._on_violation(
                     "transfer", f"a leadership transfer on {server.id} is still pending after {waited:.3f} s"
                 )

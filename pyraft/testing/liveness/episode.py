@@ -90,7 +90,8 @@ class EpisodeChecks:
                 if server.is_serving and not server.is_frozen:
                     yield from self._quiescence.pending_calls(server)
 
-        self._await("I11", unmet, self._response_timeout)
+        extension = max(map(self._cluster.checker.timing.transfer_extension, self._cluster.servers.values()))
+        self._await("I11", unmet, self._response_timeout + extension)
 
     def check_start(self, server: SimServer) -> None:
         """Check that a restarted server completes interrupted work without contact with other servers."""
