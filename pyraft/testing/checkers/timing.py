@@ -40,9 +40,7 @@ _SLACK = 0.2  # Seconds allowed for late checks, slow clocks and threads that wa
 _SLOWEST_CLOCK = 0.9  # A lower bound on the rate of a simulated clock, relative to true time.
 _STRICT_SLACK = 0.01  # Replaces _SLACK if no fault affects clocks or disks and line preemption is off.
 _TRANSFER_SLACK = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
-_TRANSFER_COMMITS = (
-    10  # A transfer also waits for two commit times before TimeoutNow, and for eight after it.
-)
+_TRANSFER_COMMITS = 10  # A transfer also waits for two commit times before TimeoutNow, and eight after it.
 _COMPACTION_TIMEOUT = 1.0  # Seconds for each compaction step.
 _STOP_TIMEOUT = 3.0  # Seconds for a server's threads to exit after it stops itself.
 
