@@ -64,6 +64,7 @@ QUICK = (
     "tests/sim/conformance/test_check_fsm.py::test_restore_sees_the_context_variables_of_the_caller",
     "tests/sim/conformance/test_check_fsm.py::test_restore_that_waits_passes",
     "tests/sim/engine/test_hooks.py",
+    "tests/sim/faults/test_episodes.py::test_slow_transfer_does_not_excuse_a_call_on_another_server",
     "tests/sim/faults/test_episodes.py::test_transfer_may_take_longer_after_a_slow_commit",
     "tests/sim/faults/test_episodes.py::test_transfer_that_never_ends_after_a_slow_commit_is_detected",
     "tests/sim/safety/",

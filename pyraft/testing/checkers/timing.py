@@ -41,6 +41,7 @@ _SLOWEST_CLOCK = 0.9  # A lower bound on the rate of a simulated clock, relative
 _STRICT_SLACK = 0.01  # Replaces _SLACK if no fault affects clocks or disks and line preemption is off.
 _TRANSFER_SLACK = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
 _TRANSFER_COMMITS = 10  # A transfer also waits for two commit times before TimeoutNow, and eight after it.
+_MAX_TRANSFER_TIMEOUTS = 60  # Each of its two steps takes at most 30 election timeouts.
 _COMPACTION_TIMEOUT = 1.0  # Seconds for each compaction step.
 _STOP_TIMEOUT = 3.0  # Seconds for a server's threads to exit after it stops itself.
 
@@ -233,7 +234,8 @@ class TimingChecker:
         """Return the seconds that slow commits may add to a pending transfer, or zero if there is none."""
         if not self._checker.api_calls.transfers(server.group):
             return 0.0
-        return _TRANSFER_COMMITS * self._slowest_commit.get(server.id, 0.0) / _SLOWEST_CLOCK
+        maximum = _MAX_TRANSFER_TIMEOUTS * self._cluster.config.election_timeout
+        return min(_TRANSFER_COMMITS * self._slowest_commit.get(server.id, 0.0), maximum) / _SLOWEST_CLOCK
 
     def _check_server(self, server: SimServer) -> None:
         config, id = self._cluster.config, server.id

@@ -85,12 +85,15 @@ class EpisodeChecks:
     def check_calls_complete(self) -> None:
         """Check that every running server completes its pending calls, even if it cannot reach its peers."""
 
-        def unmet() -> Iterable[str]:
+        def unmet(excused: Collection[SimServer] = ()) -> Iterable[str]:
             for server in self._cluster.servers.values():
-                if server.is_serving and not server.is_frozen:
+                if server.is_serving and not server.is_frozen and server not in excused:
                     yield from self._quiescence.pending_calls(server)
 
-        extension = max(map(self._cluster.checker.timing.transfer_extension, self._cluster.servers.values()))
+        extension_of = self._cluster.checker.timing.transfer_extension
+        transferring = [server for server in self._cluster.servers.values() if extension_of(server)]
+        extension = max(map(extension_of, transferring), default=0.0)
+        self._await("I11", lambda: unmet(transferring), self._response_timeout)
         self._await("I11", unmet, self._response_timeout + extension)
 
     def check_start(self, server: SimServer) -> None:
