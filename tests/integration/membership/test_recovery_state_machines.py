@@ -1,7 +1,7 @@
 """Tests that a recovery never replaces a log with the snapshot of a state machine that misread it."""
 
 import shutil
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -106,6 +106,31 @@ def test_opaque_state_machine_with_other_exceptions_is_refused(tmp_path):
     run(tmp_path, Recorder(), b"a", b"b")
     assert not recover(tmp_path, Numbers())
     assert recover(tmp_path, Recorder())
+
+
+@pytest.mark.parametrize("user", ["server", "running server", "recovery", None])
+def test_used_state_machine_leaves_the_log_alone(tmp_path, user):
+    fsm, other = run(tmp_path / "n1", Recorder(), b"a", b"b"), tmp_path / "other"
+    shutil.copytree(tmp_path / "n1", other)
+    with ExitStack() as running:
+        if user != "server":
+            fsm = Recorder()
+        if user == "recovery":
+            assert recover(other, fsm)
+        if user == "running server":
+            transport = InmemTransport(InmemNetwork(), "a")
+            running.enter_context(Raft.open(other, id="n1", fsm=fsm, transport=transport))
+        assert recover(tmp_path / "n1", fsm)
+
+    assert bool(FileSnapshotStore(tmp_path / "n1").list()) is (user is None)
+    assert len(run(tmp_path / "n1", Recorder()).applied) == 2
+
+
+def test_used_state_machine_counts_as_new_once_it_has_loaded_a_snapshot(tmp_path):
+    run(tmp_path, Recorder(), b"a")
+    assert recover(tmp_path, Recorder()) and recover(tmp_path, run(tmp_path, Recorder(), b"b"))
+
+    assert len(FileSnapshotStore(tmp_path).list()) == len(run(tmp_path, Recorder()).applied) == 2
 
 
 def test_log_with_an_invalid_command_is_kept(tmp_path):
