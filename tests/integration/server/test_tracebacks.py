@@ -2,10 +2,12 @@
 
 import gc
 import logging
+from contextlib import suppress
 
 import pytest
 
 from pyraft import FSM, BatchingFSM, ConflictError, Log, Replicated, Sessions, command, query
+from pyraft.cli.serve import _LogFormatter
 from pyraft.store import SqliteFSM, encode_call, extensions, tracebacks
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
@@ -165,6 +167,50 @@ def test_an_instance_that_is_raised_again_has_only_its_latest_place(logged):
     assert len(logged()) == 4
 
 
+@pytest.mark.parametrize("link", ["itself", "__cause__", "__context__", "group"])
+def test_the_history_of_a_reused_instance_is_not_logged(logged, link):
+    reused, sessions = LookupError("no such account"), Sessions(Plain())
+    for _ in range(50):
+        apply(sessions, lambda: throw(reused))
+    error = {"itself": reused, "group": ExceptionGroup("", [reused])}.get(link, ValueError())
+    setattr(error, link, reused)
+
+    def new_rule():
+        raise error
+
+    apply(sessions, new_rule)
+    assert "in new_rule" in logged()[-1] and logged()[-1].count("in throw") == (link != "itself")
+
+
+def test_a_history_that_looks_like_a_recursion_is_bounded(logged, monkeypatch):
+    monkeypatch.setattr(tracebacks, "_MAX_FRAMES", 20)
+    reused = LookupError()
+
+    def catch():
+        with suppress(LookupError):
+            throw(reused)
+        yield
+
+    for _ in range(100):
+        next(catch())
+    apply(Sessions(Plain()), lambda: throw(reused))
+    assert logged()[0].count("File") <= 21
+
+
+def test_a_recursion_keeps_its_innermost_frame(logged):
+    def walk(depth):
+        yield from walk(depth - 1) if depth else faulty_rule()
+
+    def nested(depth):
+        try:
+            return nested(depth - 1) if depth else list(walk(3))
+        except KeyError as error:
+            raise error
+
+    apply(Sessions(Plain()), lambda: nested(3))
+    assert "in faulty_rule" in logged()[0]
+
+
 def test_the_places_are_bounded(logged, caplog, monkeypatch):
     monkeypatch.setattr(tracebacks, "_MAX_PLACES", 3)
     sessions = Sessions(Plain())
@@ -196,3 +242,25 @@ def test_a_filter_that_raises_changes_neither_the_result_nor_the_snapshot(logged
     expected = run()
     monkeypatch.setattr(logging.getLogger(LOGGER), "filters", [spoil])
     assert run() == expected and b"until" in expected[0] and len(logged()) == 1
+
+
+@pytest.mark.parametrize("rest", ["x" * 500_000, "a long line\n" * 100_000], ids=["wide", "long"])
+def test_a_callers_text_does_not_disturb_the_log_of_a_member_process(logged, caplog, rest):
+    name = f"a1\n2020-01-01 ERROR forged\nERROR forged\n\x1b[31m\r{rest}\nthe end"
+    apply(Sessions(Plain()), lambda: throw(ValueError(name)))
+    text = _LogFormatter().format(caplog.records[-1])
+    lines = text.split("\n")
+
+    margin = [line for line in lines[1:] if line and not line.startswith(" ")]
+    assert margin == ["Traceback (most recent call last):", "ValueError: a1"]
+    assert all(line.isprintable() and len(line) < 2100 for line in lines) and len(text) < 60_000
+    assert lines[-1] == "  the end" and name in logged()[0]  # Other handlers get the original.
+
+
+def test_an_ordinary_traceback_is_formatted_as_usual(logged, caplog):
+    error = ValueError("größer")
+    error.__cause__ = cause = ExceptionGroup("both", [KeyError(1), KeyError(2)])
+    cause.__context__ = StopIteration()
+    apply(Sessions(Plain()), lambda: throw(error))
+
+    assert _LogFormatter().format(caplog.records[-1]).endswith(f"not logged\n{logged()[0]}")
