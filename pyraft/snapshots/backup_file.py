@@ -215,6 +215,19 @@ def opened(source: Source) -> Iterator[BinaryIO]:
         yield file
 
 
+def can_rewind(file: Any) -> bool:
+    """Return whether a stream and those below it can seek. A ``GzipFile`` claims that it can, even on a pipe."""
+    try:
+        below = getattr(file, "fileobj", None) or getattr(file, "raw", None)
+        if not file.seekable() or (hasattr(below, "read") and not can_rewind(below)):
+            return False
+        if below is None:
+            file.seek(file.tell())
+    except Exception:  # A user-provided file may raise anything.
+        return False
+    return True
+
+
 # Parts of the file
 
 

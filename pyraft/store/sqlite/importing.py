@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, NoReturn
 
 from ...errors import SnapshotFailedError, StoreFullError, UnsupportedProtocolError
 from ...fsm import FSM
+from ...snapshots.backup_file import can_rewind
 from ..domain.machine import all_versions
 from ..sessions import Sessions
 from .bookkeeping import record_version, recorded_version
@@ -232,8 +233,10 @@ def _name_of(file: Any) -> str | None:
 
 def _peek_header(file: Any) -> bytes:
     with suppress(Exception):  # A user-provided file may raise anything, which the restore then reports.
-        if file.seekable():
+        if can_rewind(file):
             offset, header = file.tell(), file.read(_HEADER_BYTES)
             file.seek(offset)
             return bytes(header)
+        if file.seekable():  # A compressed stream would lose what is read from it.
+            return bytes(file.peek(_HEADER_BYTES)[:_HEADER_BYTES])
     return b""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import io
 import os
 import threading
@@ -11,7 +12,7 @@ import pytest
 
 from pyraft import ConfigError, NotLeaderError, RaftShutdownError, ShutdownTimeoutError, SnapshotFailedError
 from pyraft.snapshots import InmemSnapshotStore
-from pyraft.snapshots.backup_file import check_backup
+from pyraft.snapshots.backup_file import can_rewind, check_backup
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, config, eventually
 
 
@@ -83,7 +84,31 @@ class Pipe(io.RawIOBase):
         return self._data.readline(size)
 
 
-@pytest.mark.parametrize("make", [io.BytesIO, Pipe], ids=["file", "pipe"])
+class ClaimsToSeek(Pipe):
+    def seekable(self):
+        return True
+
+    def tell(self):
+        return self._data.tell()
+
+
+def gzip_stream(data, source=Pipe):
+    return gzip.open(source(gzip.compress(data)))
+
+
+def buffered_gzip_stream(data):
+    return io.BufferedReader(gzip_stream(data))
+
+
+@pytest.mark.parametrize("source", [Pipe, io.BytesIO])
+def test_compressed_database_is_recognized(alone, source):
+    stream = gzip_stream(b"SQLite format 3\0" + bytes(200), source)
+    assert can_rewind(stream) is (source is io.BytesIO)
+    error = alone.leader().raft.restore(io.BufferedReader(stream)).exception(WAIT_TIMEOUT)
+    assert "cannot import an SQLite database" in str(error)
+
+
+@pytest.mark.parametrize("make", [io.BytesIO, Pipe, ClaimsToSeek, gzip_stream, buffered_gzip_stream])
 def test_corrupt_backup_is_rejected_before_anything_changes(alone, make):
     leader, file = alone.leader(), io.BytesIO()
     leader.raft.backup(file).result(WAIT_TIMEOUT)
