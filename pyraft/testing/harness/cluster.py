@@ -77,7 +77,8 @@ class BaseCluster:
         self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=may_share_thread)
         self.checker = InvariantChecker(self)
         self.judge = self.checker  # alias
-        self._error_log = ErrorLog(self.scheduler, self.checker.logged_error)
+        # A workload may replace this method later, to accept the errors that it provokes.
+        self._error_log = ErrorLog(self.scheduler, lambda *error: self.checker.logged_error(*error))
         self._error_log.install()
         self.network = SimNetwork(self.scheduler, [self.checker])
         self.world = SimRuntime(self.scheduler)

@@ -61,6 +61,25 @@ def test_all_attributes_survive_a_restart_and_a_recovery(kind):
         assert cluster.apply(b"x") == [3, "count"]
 
 
+class Copying(Json):
+    def digest(self):
+        return copy.copy(self).snapshot
+
+
+class Direct(Json):
+    def digest(self):
+        return json.dumps(vars(self)).encode()
+
+
+@pytest.mark.parametrize("kind", [Copying, Direct])
+def test_digest_captures_only_the_attributes_of_its_moment(kind):
+    with SimCluster(1, 1, kind, QUICK) as cluster:
+        compute = cluster.leader().raft._node.context.fsm.capabilities.capture_digest()
+        cluster.apply(b"x")
+
+        assert compute() == b'{"count": 0}'
+
+
 def test_a_copy_takes_its_own_snapshot_and_a_method_that_a_test_assigns_is_kept():
     with SimCluster(1, 1, Json, QUICK) as cluster:
         fsm = cluster.leader().fsm

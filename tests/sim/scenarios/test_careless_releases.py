@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from random import Random
 
@@ -112,3 +113,13 @@ def test_default_of_a_later_version_needs_no_migration(cluster, through):
 
     assert gateway.apply(by_use[False], 20).exception(30) is None
     assert gateway.apply(by_use[True], 20).exception(30).kind == "ClassVersionTooLow"
+
+
+@pytest.mark.parametrize("stored", [OLD.stored, ("purchases", "notes")], ids=["same", "renamed"])
+def test_refused_snapshot_is_expected_only_after_a_rename(cluster, monkeypatch, stored):
+    cluster._release = cluster._release._replace(new=OLD._replace(stored=stored))
+    violations = []
+    monkeypatch.setattr(cluster.checker, "violate", lambda rule, text: violations.append(rule))
+    logging.getLogger("pyraft").error("cannot take a snapshot until all members have replaced the attribute")
+
+    assert violations == ["log"] * (stored == OLD.stored)
