@@ -265,6 +265,34 @@ def test_report_has_the_steps_and_the_differences(folder, check, name, code, tex
     assert report["difference"] == (report["findings"][0]["text"] if code else None)
 
 
+class Invoices(Shop):
+    prefix = "A"
+
+    @command
+    def issue(self, key, customer):
+        if not customer:
+            raise ValueError("always refused")
+        return self.prefix.lower()
+
+
+class LacksItsSetting(Invoices):
+    prefix = None
+
+
+@pytest.mark.parametrize("has_client", [False, True])
+def test_changed_replay_shows_the_command_and_only_its_exception(tmp_path, check, has_client):
+    with Server(tmp_path, fsm=Invoices(), clients="127.0.0.1:0", **options()) as server:
+        server.raft.wait_for_leader(timeout=WAIT_TIMEOUT)
+        sender = server.client(timeout=WAIT_TIMEOUT) if has_client else server.raft
+        for customer in "", "ann" + "x" * 5000, "":
+            sender.apply(encode_call(Invoices.issue, "k" * 100, customer)).exception(WAIT_TIMEOUT)
+        server.raft.shutdown().result()
+
+    text = json.loads(check(tmp_path, "LacksItsSetting", "--json", code=5).out)["difference"]
+    assert "'annx" in text and "It now raises AttributeError: 'NoneType'" in text
+    assert "always refused" not in text and len(text) < 600
+
+
 def test_replay_without_a_record_is_not_called_equal(folder, check, tmp_path):
     copy = shutil.copytree(folder, tmp_path / "copy", ignore=shutil.ignore_patterns("outcomes", "fsm.kind"))
 
