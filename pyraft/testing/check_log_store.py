@@ -16,7 +16,13 @@ from typing import Any
 from ..errors import ConfigError, LogNotFoundError
 from ..log import Log
 from ..logstore.base import LogStore, StableStore
-from .conformance.common import NotImportableError, _ContractViolation, call_in_subprocess
+from .conformance.common import (
+    ImportFailedError,
+    NotImportableError,
+    _ContractViolation,
+    call_in_subprocess,
+    warn_of_skipped,
+)
 from .conformance.fields import field_types, samples
 from .conformance.log_store import (
     NO_LIMIT,
@@ -49,7 +55,8 @@ def check_log_store(
 
     A store needs only the abstract methods, and must allow reads from other threads during a write. Overrides
     of the other methods are checked too, and so is ``StableStore`` if the store implements it. If ``open_store``
-    is a top-level function or class outside ``__main__``, writes must also survive a killed subprocess.
+    is a top-level function or class outside ``__main__``, writes must also survive a killed subprocess. If the
+    import fails there, that contract is skipped with a warning.
 
     Args:
         open_store: A callable that opens the store in the given directory. The directory is empty on the
@@ -185,6 +192,9 @@ def what_was_stored_survives_a_kill(fixture: _LogStoreFixture) -> None:
     home.mkdir()
     try:
         is_stable = call_in_subprocess(_write_without_closing, fixture.open_store, str(home))
+    except ImportFailedError as error:
+        warn_of_skipped(f"check_log_store did not check that writes survive a kill: {error}")
+        return
     except NotImportableError:
         return
     fixture.close()
