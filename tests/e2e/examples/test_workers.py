@@ -116,7 +116,7 @@ def test_the_tests_of_a_copy_pass_with_both_frameworks_and_leave_no_state(tmp_pa
     env = environment(tmp_path) | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(["sh", "-ec", TEST], cwd=project, env=env, capture_output=True, text=True)
 
-    assert " 12 passed" in done.stdout and not done.returncode, done.stdout
+    assert " 14 passed" in done.stdout and not done.returncode, done.stdout
     assert not (project / "dev-data").exists()
 
 
