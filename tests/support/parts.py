@@ -37,6 +37,7 @@ QUICK = (
     "tests/integration/server/test_stop_snapshot.py::test_stop_ends_the_scan_of_a_long_log",
     "tests/integration/server/test_stop_snapshot.py::test_last_snapshot_goes_only_into_the_servers_own_directory",
     "tests/integration/server/test_tracebacks.py",
+    "tests/integration/server/test_unix_socket.py",
     "tests/integration/snapshots/test_backups.py::test_compressed_database_is_recognized",
     "tests/integration/snapshots/test_backups.py::test_corrupt_backup_is_rejected_before_anything_changes",
     "tests/integration/snapshots/test_foreign_snapshots.py",

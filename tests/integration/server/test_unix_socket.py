@@ -4,20 +4,21 @@ import os
 import socket
 import subprocess
 import sys
+from hashlib import sha256
 
 import pytest
 
 from pyraft import Client, ConfigError, TransportError
 from pyraft.client.http.endpoints import Endpoint, parse_advertised, parse_endpoints
 from pyraft.runtime.unix_sockets import connect_unix, listen_unix
-from pyraft.server import Server
+from pyraft.server import AccessList, Server
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.ports import free_addresses
 
 
-def open_server(directory, clients):
+def open_server(directory, clients, **options):
     (address,) = free_addresses(1)
-    return Server(directory, id="n1", address=address, clients=clients, bootstrap={"n1": address})
+    return Server(directory, id="n1", address=address, clients=clients, bootstrap={"n1": address}, **options)
 
 
 def test_server_replaces_a_dead_socket_but_neither_a_live_one_nor_a_file(tmp_path):
@@ -34,6 +35,35 @@ def test_server_replaces_a_dead_socket_but_neither_a_live_one_nor_a_file(tmp_pat
     with pytest.raises(TransportError, match="is not a socket"):
         open_server(tmp_path / "b", f"unix:{tmp_path}/notes")
     assert (tmp_path / "notes").read_text() == "precious"
+
+
+def test_local_clients_need_no_token_and_the_port_still_does(tmp_path):
+    path = tmp_path / "data/member.sock"
+    (tmp_path / "tokens").write_text(f"grafana read {sha256(b'secret').hexdigest()}")
+    options = {"local_clients": f"unix:{path}", "rights": AccessList.load(tmp_path / "tokens")}
+    with (
+        open_server(path.parent, "127.0.0.1:0", **options) as server,
+        Client(f"unix:{path}", timeout=WAIT_TIMEOUT) as local,
+        Client(server.clients, token="secret", timeout=WAIT_TIMEOUT) as remote,
+    ):
+        assert [local.add("n").result() for _ in "12"] == [1, 2] and path.stat().st_mode & 0o777 == 0o600
+        assert remote.add("n").exception() and remote.get("n").result().value == b"2"
+    listen_unix(str(path)).close()
+
+
+def test_local_clients_socket_is_released_without_a_start(tmp_path):
+    options = {"clients": free_addresses(1)[0], "local_clients": f"unix:{tmp_path}/s"}
+    with pytest.raises(ConfigError) as kept:  # Its traceback keeps the sockets from the garbage collector.
+        open_server(tmp_path / "data", config="wrong", **options)
+    (server := open_server(tmp_path / "data", **options)).stop()
+    listen_unix(f"{tmp_path}/s").close()
+    del kept, server
+
+
+@pytest.mark.parametrize(("clients", "local"), [("unix:a", "unix:b"), ("127.0.0.1:0", "127.0.0.1:0")])
+def test_local_clients_must_be_a_socket_beside_a_port(tmp_path, clients, local):
+    with pytest.raises(ConfigError, match="local_clients must be"):
+        open_server(tmp_path, clients, local_clients=local)
 
 
 def test_long_path_works_without_proc(tmp_path, monkeypatch):
