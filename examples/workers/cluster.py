@@ -1,64 +1,56 @@
-"""Everything that the views need from the cluster. See docs/how-to/run-under-gunicorn.md.
-
-Importing this module starts no member, so scripts and management commands can use it safely.
-"""
+"""Everything that views, tasks and scripts need from the cluster. See docs/how-to/run-under-gunicorn.md."""
 
 import json
 import logging
 import os
+import re
 import time
-import tomllib
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from contextlib import suppress
+from functools import lru_cache
 from hashlib import sha256
-from inspect import signature
 from pathlib import Path
 from threading import Event, Thread
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import seats
 from queries import ReadableSeats
 from seats import Result, encode
 
-from pyraft import Client, CommandFailedError, CommandTooLargeError, Config, ConfigError, RaftError, embed
-from pyraft.transport import Tls
+from pyraft import Client, CommandFailedError, CommandTooLargeError, ConfigError, RaftError, RaftFuture
+from pyraft.errors import NotAppliedError, WouldDeadlockError
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-
-@dataclass
-class Settings:
-    """The contents of settings.toml."""
-
-    tls: list[str]
-    member: dict[str, Any]
-    config: dict[str, Any] = field(default_factory=dict)
-    callers: dict[str, str] = field(default_factory=dict)
-    run_tasks: bool = True
 
 
 class RequestError(Exception):
     """The caller's mistake, with an HTTP status and a message as its arguments."""
 
 
-RELEASE = Path(__file__).resolve().parent
-HOME = os.environ.get("SEATS_HOME")  # Development and tests leave it unset.
-if HOME:
-    DATA = Path(HOME, "data")
-    settings = Settings(**tomllib.loads(Path(HOME, "settings.toml").read_text("utf-8-sig")))
-else:
-    DATA, settings = RELEASE / "dev-data", Settings(tls=[], member={"id": "dev"})
-# Check these at import, so that `deploy` finds a mistake while the old release is still serving.
-CONFIG, TLS = Config(**settings.config), Tls.from_files(*settings.tls) if settings.tls else None
-MEMBER = {"fsm": ReadableSeats, "config": CONFIG, "tls": TLS, "timeout": 5, **settings.member}
-signature(embed).bind(DATA, **MEMBER)
+class Probe(NamedTuple):
+    """A query that shows whether the cluster responds again. All threads of a worker share it."""
+
+    future: RaftFuture[int]
+    sent_at: float
+
+    def has_response(self) -> bool:
+        return self.future.done() and not is_outage(self.future.exception())
+
+
+HOME = os.environ.get("SEATS_HOME", "")  # Development and tests leave it unset.
+DATA = Path(HOME, "data") if HOME else Path(__file__).resolve().with_name("dev-data")
 needed_version = vars(seats)["needed_version"] if ReadableSeats.code_version > 1 else lambda *_: 1
 SOCKET = f"unix:{DATA}/member.sock"
+NOT_ENABLED: Result = 503, {"error": "not enabled yet"}
+SLOW = 1.0  # seconds after which a failure starts a probe; a quicker one is a response
+GRACE = 0.5  # seconds for which requests wait for a new probe
+STALE = 30.0  # seconds after which a probe says nothing about the present
 
 log = logging.getLogger(__name__)
 stopping = Event()
 _client = Client(SOCKET, timeout=5, follow=False)
+_probe: Probe | None = None
 
 
 def client() -> Client:
@@ -67,55 +59,103 @@ def client() -> Client:
 
 
 def use(new: Client) -> None:
-    global _client
-    _client = new
+    global _client, _probe
+    _client, _probe = new, None
 
 
-def start() -> None:
-    """Start this machine's member, unless it is running. Only the web server's workers may call this."""
-    if not HOME or not DATA.is_absolute():
-        raise RuntimeError("set SEATS_HOME to the absolute path of the directory that contains settings.toml")
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    use(embed(DATA, **MEMBER))
-    (DATA / "release").write_text(f"{RELEASE}\n")  # This tells `deploy` that the member has this code.
-    start_tasks()
+os.register_at_fork(after_in_child=lambda: use(_client))  # The parent's probe would never finish there.
 
 
 def start_tasks() -> None:
-    if settings.run_tasks:
-        Thread(target=expire_holds, daemon=True).start()
+    Thread(target=expire_holds, daemon=True).start()
 
 
 def expire_holds() -> None:
-    """End the holds that are overdue. The command is safe to repeat, so every worker runs this task."""
+    """End the holds that are overdue. The command is safe to repeat, so every member runs this task."""
     while not stopping.wait(1):
         try:
             if ask(ReadableSeats.has_overdue, time.time()):
                 submit(None, ReadableSeats.expire)
-        except Exception:  # Neither an outage nor a bad record may end the task.
-            log.exception("failed to expire holds")
+        except Exception as error:  # Neither an outage nor a bad record may end the task.
+            log.error("failed to expire holds: %s", error, exc_info=not is_outage(error))
+
+
+def is_outage(error: BaseException | None) -> bool:
+    # These mean that a method has raised or lacks its @query, or that an async view lacks to_thread.
+    is_bug = isinstance(error, CommandFailedError | ConfigError | WouldDeadlockError)
+    return isinstance(error, RaftError) and not is_bug
+
+
+def start_probe() -> Probe:
+    global _probe
+    _probe = probe = Probe(client().call(ReadableSeats.active_version), time.monotonic())
+    return probe
+
+
+def wait(send: Callable[[], RaftFuture[T]]) -> T:
+    """After a timeout, fail quickly until the cluster responds, or this feature would occupy every worker."""
+    probe, began = _probe, time.monotonic()
+    if probe is not None and began < probe.sent_at + STALE:
+        if probe.future.done() and not probe.has_response():
+            probe = start_probe()
+        with suppress(TimeoutError):
+            probe.future.exception(max(0, probe.sent_at + GRACE - began))
+        if not probe.has_response():
+            raise NotAppliedError("not sent, because there has been no response since the last timeout")
+    try:
+        return send().result()
+    except RaftError as error:
+        if is_outage(error) and time.monotonic() > began + SLOW:
+            start_probe()
+        raise
 
 
 def ask(method: Callable[Concatenate[Any, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
-    return client().call(method, *args, **kwargs).result()
+    return wait(lambda: client().call(method, *args, **kwargs))
 
 
 def submit(key: str | None, method: Callable[..., Result], *arguments: object) -> Result:
-    # Keep this guard: a single command of a new version in the log stops every member with the old code.
-    needed = needed_version(method.__name__, arguments)
+    name = method.__name__
+    command = encode(key, time.time(), name, *arguments)
+    # Keep both guards: a single unknown command in the log stops every member with the old code.
+    needed = needed_version(name, arguments)
     if needed > 1 and needed > ask(ReadableSeats.active_version):
-        return 503, {"error": "not enabled yet"}
-    status, body = client().apply(encode(key, time.time(), method.__name__, *arguments)).result()
+        return NOT_ENABLED
+    if not ask(ReadableSeats.knows, name, len(arguments)):  # Never cache this, because a member can go back.
+        log.error("the member has no %s with %d arguments; deploy the members first", name, len(arguments))
+        return NOT_ENABLED
+    status, body = wait(lambda: client().apply(command))
     return status, body
+
+
+def callers() -> str:
+    """Return lines of the form NAME SHA256. A name may have several lines, and an edit applies at once."""
+    if not HOME:
+        raise RuntimeError("set SEATS_HOME to the directory that contains the file of callers")
+    return Path(HOME, "callers").read_text("utf-8-sig", "backslashreplace")
+
+
+@lru_cache(maxsize=1)  # A malformed line is thus logged once after each edit.
+def names_by_digest(text: str) -> dict[str, str]:
+    names: dict[str, str] = {}
+    for number, line in enumerate(map(str.strip, text.splitlines()), 1):
+        if not line or line.startswith("#"):
+            continue
+        # Accept TOML's NAME = "SHA256" too, and the dash that sha256sum prints.
+        if found := re.fullmatch(r"""["']?(.+?)["']?[\s=]+["']?([0-9a-fA-F]{64})["'\s*-]*(#.*)?""", line):
+            names.setdefault(found[2].lower(), found[1])
+        else:  # Do not quote the line, which may contain a token.
+            log.error("ignoring line %d of the file of callers; write it as NAME SHA256", number)
+    return names
 
 
 def authenticate(authorization: str | None) -> str:
     """Return the name of the caller that sent this Authorization header."""
-    if token := (authorization or "").removeprefix("Bearer "):
-        # `echo TOKEN | sha256sum` also hashes the line ending.
-        digests = [sha256((token + end).encode()).hexdigest() for end in ("", "\n", "\r\n")]
-        for name, digest in settings.callers.items():
-            if digest.lower() in digests:
+    scheme, _, token = (authorization or "").partition(" ")
+    if scheme.lower() == "bearer" and token:
+        names = names_by_digest(callers())
+        for end in "", "\n", "\r\n":  # `echo TOKEN | sha256sum` also hashes the line ending.
+            if name := names.get(sha256((token + end).encode()).hexdigest()):
                 return name
     raise RequestError(401, "send a known token")
 
@@ -138,8 +178,12 @@ def explain(error: RequestError | RaftError) -> Result:
         return error.args[0], {"error": error.args[1]}
     if isinstance(error, CommandTooLargeError):  # No retry can succeed.
         return 413, {"error": str(error)}
-    if isinstance(error, CommandFailedError | ConfigError):  # A method has raised, or lacks its @query.
-        log.error("the state machine failed; the member logs each traceback once", exc_info=error)
+    if isinstance(error, CommandFailedError) and error.kind == "UnknownQuery":
+        log.error("the member lacks this query; deploy the members first", exc_info=error)
+        return NOT_ENABLED
+    if not is_outage(error):
+        log.error("the call failed; the member logs each traceback of the state machine once", exc_info=error)
         return 500, {"error": "internal error"}
     log.warning("the cluster is unavailable: %s", error)
+    # Even if this attempt was not sent, an earlier one with the same key may have been applied.
     return 503, {"error": "outcome unknown; repeat the same request"}

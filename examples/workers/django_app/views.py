@@ -1,8 +1,10 @@
 """The Django front end."""
 
 from collections.abc import Callable
+from functools import wraps
 
 from cluster import RequestError, ask, authenticate, bounded, explain, retry_key, submit
+from django.contrib.auth.decorators import login_not_required
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
@@ -18,35 +20,35 @@ def respond(status: int, body: Record | None) -> HttpResponse:
     return JsonResponse(body, status=status, headers=headers, safe=False)
 
 
-class ClusterMiddleware:
-    def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
-        self.get_response = get_response
+def api(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
+    """Require a caller's token, and explain errors. The site's other views are not affected."""
 
-    def __call__(self, request: HttpRequest) -> HttpResponse:
+    @wraps(view)
+    def run(request: HttpRequest, *args: object, **kwargs: object) -> HttpResponse:
         try:
             authenticate(request.headers.get("Authorization"))
-        except RequestError as error:  # Django passes only the errors of views to process_exception.
+            return view(request, *args, **kwargs)
+        except (RequestError, RaftError) as error:
             return respond(*explain(error))
-        return self.get_response(request)
 
-    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        return respond(*explain(error)) if isinstance(error, RequestError | RaftError) else None
+    return login_not_required(csrf_exempt(run))  # The token replaces both.
 
 
-@csrf_exempt
+@api
 @require_POST
 def hold(request: HttpRequest, seat: str) -> HttpResponse:
     key, owner = retry_key(request.headers.get), bounded("owner", request.GET.get("owner"))
     return respond(*submit(key, Seats.hold, bounded("seat", seat), owner, 600))
 
 
-@csrf_exempt
+@api
 @require_POST
 def buy(request: HttpRequest, seat: str) -> HttpResponse:
     key, owner = retry_key(request.headers.get), bounded("owner", request.GET.get("owner"))
     return respond(*submit(key, Seats.buy, bounded("seat", seat), owner))
 
 
+@api
 @require_safe
 def get(request: HttpRequest, seat: str) -> HttpResponse:
     return respond(200, ask(ReadableSeats.lookup, seat))

@@ -190,3 +190,19 @@ def test_commands_of_the_reference_page_deploy_and_go_back(site):
 
         subprocess.run(["sh", "-ec", deploy.replace("releases/2", "releases/1")], check=True)
         assert site.wait_for(lambda page: page["version"] == "1", "release 1 serves")["total"] == 1
+
+
+@pytest.mark.parametrize("options", ["", ", fsm='state:Counter'"], ids=["store", "fsm"])
+def test_recipe_of_the_reference_page_serves_across_a_killed_member(tmp_path, options):
+    site = Site(tmp_path, probe="")
+    page = (ROOT / "docs" / "reference" / "embed.md").read_text(encoding="utf-8")
+    hook, source, start, *_ = (
+        each.code for each in blocks_of(page.replace("/var/lib/myapp", str(site.directory)), "")
+    )
+    hook = hook.replace("members=members", f"members={{'n1': {site.member!r}}}{options}")
+    (site.home / "gunicorn.conf.py").write_text(hook)
+    (site.home / "state.py").write_text(STATE.format(version="1"))
+    with site.running(source, *start.split()[:-1], "--bind", site.address):
+        before = site.wait_for(lambda page: "visits" in page, "the site counts")["visits"]
+        kill_all(site.directory)
+        assert site.wait_for(lambda page: "visits" in page, "the member is back")["visits"] > before
