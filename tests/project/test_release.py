@@ -13,19 +13,22 @@ from pyraft import __version__
 from tests.support.project import PROJECT
 from tools.readme_links import pin_links, repository_url
 
+DATE = r"\d{4}-\d\d-\d\d"
 HEADINGS = re.findall(r"^## (.*)", (PROJECT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
 
 
 def test_the_changelog_says_unreleased_exactly_for_a_development_version():
     release, is_development, _ = __version__.partition(".dev")
 
-    assert HEADINGS[0] == (f"[{release}] - unreleased" if is_development else f"[{release}]")
+    assert re.fullmatch(
+        re.escape(f"[{release}] - ") + ("unreleased" if is_development else DATE), HEADINGS[0]
+    )
 
 
 @pytest.mark.parametrize("heading", HEADINGS[1:])
 def test_the_changelog_names_the_commit_of_an_earlier_release(heading):
     """Otherwise the tests in tests/released/ would leave that release out."""
-    assert re.fullmatch(r"\[[\d.]+\] - `[0-9a-f]+`", heading)
+    assert re.fullmatch(rf"\[[\d.]+\] - {DATE} - `[0-9a-f]+`", heading)
 
 
 def test_the_deployment_examples_name_one_image_without_a_version():
