@@ -8,6 +8,8 @@ RUN /opt/pyraft/bin/pip install --no-cache-dir '/src[server]'
 FROM python:3.13-slim
 COPY --from=build /opt/pyraft /opt/pyraft
 ENV PATH=/opt/pyraft/bin:$PATH
+# With several arenas, glibc can double the member's memory.
+ENV MALLOC_ARENA_MAX=1
 RUN useradd --uid 10001 --no-create-home pyraft
 RUN install -d -m 700 -o 10001 -g 10001 /var/lib/pyraft
 USER 10001
