@@ -22,6 +22,7 @@ QUICK = (
     "tests/integration/lifecycle/test_empty_paths.py",
     "tests/integration/lifecycle/test_event_loops.py",
     "tests/integration/membership/test_changes.py",
+    "tests/integration/membership/test_recovery_state_machines.py::test_recovered_server_that_starts_late_cannot_undo_a_write",
     "tests/integration/membership/test_recovery_state_machines.py::test_used_state_machine_counts_as_new_once_it_has_loaded_a_snapshot",
     "tests/integration/membership/test_recovery_state_machines.py::test_used_state_machine_leaves_the_log_alone",
     "tests/integration/server/test_correct_applications.py",

@@ -22,7 +22,7 @@ from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import SqliteFSM, commands, encode_call
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import WAIT_TIMEOUT, Recorder, config
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, config, settle
 from tests.support.offline_commands import directory_state, pyraft
 from tests.support.ports import free_addresses
 
@@ -45,14 +45,14 @@ class Ledger(SqliteFSM):
         return item
 
 
-def recover(folder, fsm, **options):
+def recover(folder, fsm, id="n1", members=None, **options):
     """Return whether the recovery was accepted. If it was refused, check that it has changed nothing."""
-    with closing(LMDBStore(folder, server_id="n1")) as store:
+    with closing(LMDBStore(folder, server_id=id)) as store:
         parts = store, store, FileSnapshotStore(folder), InmemTransport(InmemNetwork(), "a")
         before = directory_state(folder)
         try:
             recover_cluster(
-                Config(local_id="n1"), fsm, *parts, Configuration.of_voters({"n1": "a"}), **options
+                Config(local_id=id), fsm, *parts, Configuration.of_voters(members or {"n1": "a"}), **options
             )
         except ConfigError:
             lock = {str(folder / "lock.mdb"): None}
@@ -131,6 +131,33 @@ def test_used_state_machine_counts_as_new_once_it_has_loaded_a_snapshot(tmp_path
     assert recover(tmp_path, Recorder()) and recover(tmp_path, run(tmp_path, Recorder(), b"b"))
 
     assert len(FileSnapshotStore(tmp_path).list()) == len(run(tmp_path, Recorder()).applied) == 2
+
+
+@pytest.mark.parametrize("used", ["n1 n2 n3", "n1 n2", "n1"])
+def test_recovered_server_that_starts_late_cannot_undo_a_write(tmp_path, used):
+    """The entries that a recovery appends have another term on each server, and n1's is the highest."""
+    members = {id: id for id in ("n1", "n2", "n3")}
+
+    def write(ids, data):
+        network, fsms = InmemNetwork(), {id: Recorder() for id in ids}
+        with ExitStack() as stack:
+            rafts = []
+            for id, fsm in fsms.items():
+                options = {"transport": InmemTransport(network, id), "bootstrap": members, "config": config()}
+                rafts.append(stack.enter_context(Raft.open(tmp_path / id, id=id, fsm=fsm, **options)))
+            settle(rafts).apply(data).result(WAIT_TIMEOUT)
+            leader = settle(rafts)
+            for raft in rafts:
+                raft.read_index(WAIT_TIMEOUT).result()
+            for raft in set(rafts) - {leader}:  # The leader stops last, so that no election adds an entry.
+                raft.shutdown().result(WAIT_TIMEOUT)
+        return fsms
+
+    for id, fsm in write(members, b"a").items():
+        assert recover(tmp_path / id, fsm if id in used else Recorder(), id, members)
+    write(["n2", "n3"], b"b")
+
+    assert [len(fsm.applied) for fsm in write(["n1", "n2"], b"c").values()] == [3, 3]
 
 
 def test_log_with_an_invalid_command_is_kept(tmp_path):

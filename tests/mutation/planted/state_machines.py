@@ -11,8 +11,8 @@ FSM_REUSE = Suite(
         (
             "used-fsm-accepted",
             "core/state/problems.py",
-            "        _changed[id(fsm)] = fsm\n",
-            "        pass\n",
+            "if is_changed:",
+            "if False:",
         ),
         (
             "wrapped-fsm-not-recognized",
