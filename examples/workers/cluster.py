@@ -43,6 +43,8 @@ DATA = Path(HOME, "data") if HOME else Path(__file__).resolve().with_name("dev-d
 needed_version = vars(seats)["needed_version"] if ReadableSeats.code_version > 1 else lambda *_: 1
 SOCKET = f"unix:{DATA}/member.sock"
 NOT_ENABLED: Result = 503, {"error": "not enabled yet"}
+# NAME SHA256, also in the form of TOML, and with the dash that sha256sum prints.
+CALLER = re.compile(r"""(".+?"|'.+?'|\S+?)[\s=:]+["']?([0-9a-fA-F]{64})["'\s*-]*(#.*)?""")
 SLOW = 1.0  # seconds after which a failure starts a probe; a quicker one is a response
 GRACE = 0.5  # seconds for which requests wait for a new probe
 STALE = 30.0  # seconds after which a probe says nothing about the present
@@ -141,9 +143,8 @@ def names_by_digest(text: str) -> dict[str, str]:
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):
         if not line or line.startswith("#"):
             continue
-        # Accept TOML's NAME = "SHA256" too, and the dash that sha256sum prints.
-        if found := re.fullmatch(r"""["']?(.+?)["']?[\s=]+["']?([0-9a-fA-F]{64})["'\s*-]*(#.*)?""", line):
-            names.setdefault(found[2].lower(), found[1])
+        if found := CALLER.fullmatch(line):
+            names.setdefault(found[2].lower(), found[1].strip("\"'"))
         else:  # Do not quote the line, which may contain a token.
             log.error("ignoring line %d of the file of callers; write it as NAME SHA256", number)
     return names

@@ -42,6 +42,9 @@ def read_settings(home: Path) -> dict[str, Any]:
     settings.setdefault("address", settings.get("bootstrap", {}).get(settings.get("id")))
     if "id" not in settings or not settings["address"]:
         raise ValueError("set id, and either list it in bootstrap or set address")
+    for name in settings.keys() & {"address", "advertise", "clients"}:
+        if not str(settings[name]).rpartition(":")[2].isdecimal():
+            raise ValueError(f"{name} must be HOST:PORT, got {settings[name]!r}")
     settings["tls"] = read_tls(home, settings.get("tls"), settings.pop("client_ca", None))
     settings["config"] = Config(**settings.get("config", {}))
     settings["local_clients" if "clients" in settings else "clients"] = cluster.SOCKET

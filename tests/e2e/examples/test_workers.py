@@ -96,6 +96,13 @@ def test_the_tests_of_the_second_release_run_its_rules(tmp_path):
     assert " 8 passed" in done.stdout and not done.returncode, done.stdout
 
 
+def test_djangos_database_tests_do_not_run_without_a_test_database(tmp_path):
+    case = "import django.test\nclass Orders(django.test.TestCase):\n    def test_it(self): pass\n"
+    append((project := copy_project(tmp_path)) / "test_web.py", case)
+
+    assert "install pytest-django" in run_tests(project).stderr
+
+
 def test_djangos_logging_does_not_hide_the_line_of_a_bug(tmp_path):
     append((project := copy_project(tmp_path)) / "django_app/settings.py", QUIET_DJANGO)
     edit(project / "seats.py", "if seat in self.seats:", "if self.seats[seat].faulty_line:")

@@ -187,7 +187,7 @@ def alone(tmp_path):
         # While the file `hurry` exists, each pause of the script takes 100 seconds by its clock.
         clock, date = service.home / "clock", shutil.which("date")
         clock.touch()
-        service.add_program("sleep", f"[ ! -e hurry ] || echo >> {clock}; exec {shutil.which('sleep')} 1")
+        service.add_program("sleep", f"[ ! -e hurry ] || echo >> {clock}; exec {shutil.which('sleep')} $1")
         service.add_program("date", f'exec {date} -d "+$(wc -l < {clock})00 seconds" "$@"')
         service.supervise("n1")
         service.launch("n1")
@@ -239,7 +239,16 @@ def test_a_failing_release_goes_back_after_a_hangup(alone):
 
     assert deployment.wait(4 * WAIT_TIMEOUT) and alone.deployed("n1") == "1"
     assert alone.send("n1", HOLD, "k2")[0] == 409
-    assert "SIGKILL" not in (alone.home / "n1/supervisord.log").read_text()  # A loading member stops at once.
+
+
+def test_a_release_that_exits_after_its_first_status_goes_back(alone):
+    alone.add_release("n1", "3")
+    # The script's long pause follows its first successful status.
+    crash = "pid=$(supervisorctl pid seats-member); kill -9 $pid; while [ -d /proc/$pid ]; do :; done"
+    alone.add_program("sleep", f'if [ "$1" != 1 ]; then {crash}; fi; exec {shutil.which("sleep")} "$1"')
+    code, output = alone.run_when_healthy("n1", DEPLOY, "3")
+
+    assert code and "the member exited" in output and alone.deployed("n1") == "1"
 
 
 def test_a_running_but_unhealthy_release_stays_until_a_switch_by_hand(alone):

@@ -10,14 +10,15 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import cluster
+import flask_app
 import member as service
 import pytest
 import queries
 from cluster import callers as read_callers
+from django_app import wsgi
 from queries import ReadableSeats
 from seats import Seats
-from test_web import post
-from test_web import web as web
+from werkzeug.test import Client as Browser
 
 from pyraft import Client, ConfigError, CorruptStoreError, NotAppliedError, RaftError, StorageError, query
 from pyraft.server import Server
@@ -26,6 +27,16 @@ from tests.support.ports import free_addresses
 from tests.support.workers import fill_in
 
 HOLD, NOT_ENABLED = "/seats/a1/hold?owner=ann", (503, {"error": "not enabled yet"})
+
+
+@pytest.fixture(params=[flask_app.app, wsgi.app], ids=["flask", "django"])
+def web(request):
+    return Browser(request.param)
+
+
+def post(web, path, key, token="dev"):  # noqa: S107
+    response = web.post(path, headers={"Authorization": f"Bearer {token}", "Idempotency-Key": key})
+    return response.status_code, response.json
 
 
 def get(web, authorization="Bearer dev"):
@@ -115,9 +126,10 @@ def test_callers_are_read_as_people_write_them(home, caplog):
         "broken plain-token",
         f"# former {digest('x')}",
         "",
-        f"\tbox\t{digest('b' + chr(10)).upper()} # since May",
+        f"\tbox:\t{digest('b' + chr(10)).upper()} # since May",
         f'"the shop" = "{digest("c")}"',
         f"{digest('x')}  -",
+        f"shop write {digest('x')}",
     ]
     (home / "callers").write_bytes("\r\n".join(lines).encode("utf-8-sig") + b"\n# caf\xe9")
 
@@ -125,7 +137,7 @@ def test_callers_are_read_as_people_write_them(home, caplog):
     for header in None, "Bearer ", "Bearer x", "Basic a", "Bearer plain-token":
         with pytest.raises(cluster.RequestError):
             cluster.authenticate(header)
-    assert [each.args for each in caplog.records if each.name == "cluster"] == [(2,), (7,)]
+    assert [each.args for each in caplog.records if each.name == "cluster"] == [(2,), (7,), (8,)]
 
 
 # Outages
@@ -201,6 +213,7 @@ def test_a_mistake_in_the_settings_is_named(home):
         "stop_on_divergence": {"config": '{ stop_on_divergence = "false" }'},
         "list it in bootstrap": {"id": '"n9"'},
         "rights needs clients": {"more": 'rights = "tokens"'},
+        "clients must be HOST:PORT": {"more": 'clients = "127.0.0.1:71O0"'},
         "tls must list": {"tls": ["n1.pem"]},
         "line 3": {"id": "n1"},
     }.items():
