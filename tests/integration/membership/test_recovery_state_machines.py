@@ -17,6 +17,7 @@ from pyraft import (
     command,
     recover_cluster,
 )
+from pyraft.core.state.node_state import load_hard_state
 from pyraft.logstore import LMDBStore
 from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
@@ -122,6 +123,8 @@ def test_used_state_machine_leaves_the_log_alone(tmp_path, user):
             running.enter_context(Raft.open(other, id="n1", fsm=fsm, transport=transport))
         assert recover(tmp_path / "n1", fsm)
 
+    with closing(LMDBStore(tmp_path / "n1", server_id="n1")) as store:
+        assert load_hard_state(store).term < 2**18  # A sole voter skips no further terms.
     assert bool(FileSnapshotStore(tmp_path / "n1").list()) is (user is None)
     assert len(run(tmp_path / "n1", Recorder()).applied) == 2
 

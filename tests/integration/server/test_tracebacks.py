@@ -211,6 +211,15 @@ def test_a_recursion_keeps_its_innermost_frame(logged):
     assert "in faulty_rule" in logged()[0]
 
 
+def test_an_exception_that_is_raised_later_keeps_its_origin_and_may_be_its_own_cause(logged):
+    with pytest.raises(KeyError) as raised:
+        faulty_rule()
+    raised.value.__cause__ = raised.value
+
+    apply(Sessions(Plain()), lambda: throw(raised.value))
+    assert "in faulty_rule" in logged()[0]
+
+
 def test_the_places_are_bounded(logged, caplog, monkeypatch):
     monkeypatch.setattr(tracebacks, "_MAX_PLACES", 3)
     sessions = Sessions(Plain())
@@ -264,3 +273,4 @@ def test_an_ordinary_traceback_is_formatted_as_usual(logged, caplog):
     apply(Sessions(Plain()), lambda: throw(error))
 
     assert _LogFormatter().format(caplog.records[-1]).endswith(f"not logged\n{logged()[0]}")
+    assert _LogFormatter().format(logging.makeLogRecord({"msg": "one line"})) == "one line"

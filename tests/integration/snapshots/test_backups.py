@@ -108,6 +108,17 @@ def test_compressed_database_is_recognized(alone, source):
     assert "cannot import an SQLite database" in str(error)
 
 
+def test_seekable_file_is_inspected_before_the_restore_begins(alone, monkeypatch):
+    raft, file = alone.leader().raft, io.BytesIO()
+    raft.backup(file).result(WAIT_TIMEOUT)
+    monkeypatch.setattr(InmemSnapshotStore, "create", None)
+
+    assert isinstance(
+        raft.restore(io.BytesIO(file.getvalue()[:-1])).exception(WAIT_TIMEOUT), SnapshotFailedError
+    )
+    assert "cannot import" in str(raft.restore(io.BytesIO(b"SQLite format 3\0")).exception(WAIT_TIMEOUT))
+
+
 @pytest.mark.parametrize("make", [io.BytesIO, Pipe, ClaimsToSeek, gzip_stream, buffered_gzip_stream])
 def test_corrupt_backup_is_rejected_before_anything_changes(alone, make):
     leader, file = alone.leader(), io.BytesIO()
