@@ -276,3 +276,10 @@ def test_recovery_rejects_a_foreign_state_and_a_plain_state_machine(originals, f
     with pytest.raises(ConfigError, match="not an OnDiskFSM"):
         recover_in_python(folder, Store())
     assert pyraft(capsys, "log", folder).out == before[0]
+
+
+def test_check_of_the_code_does_not_copy_the_lost_and_found_of_a_volume(tmp_path, capsys):
+    fill(tmp_path)
+    (tmp_path / "state" / "lost+found").mkdir()
+    os.mkfifo(tmp_path / "state" / "lost+found" / "#12")  # Not even root can copy it.
+    pyraft(capsys, "check", tmp_path, "--fsm", "tests.support.orders:Orders")
