@@ -68,6 +68,7 @@ QUICK = (
     "tests/e2e/cli/test_rewind.py",
     "tests/e2e/cli/test_writes.py",
     "tests/e2e/docs/test_readme.py",
+    "tests/e2e/docs/test_web_page.py",
     "tests/e2e/examples/test_example_fixtures.py",
     "tests/e2e/examples/test_workers.py",
     "tests/released/test_versioned_data.py",

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.doc_pages import FRAGMENTS, PROGRAMS
 from tests.support.project import PROJECT
+from tests.support.web_page import FILES
 
 # Fragments use names from the surrounding text, and may import packages that are not installed.
 PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'
@@ -43,7 +44,7 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     for block, program in PROGRAMS:
         files.append(tmp_path / f"{module_name(block.place)}.py")
         files[-1].write_text(program)
-    for block in FRAGMENTS:
+    for block in (block for block in FRAGMENTS if "add-a-class-to-a-web-site" not in block.place):
         files.append(tmp_path / f"{module_name(block.place)}.py")
         files[-1].write_text(PARTIAL + block.code)
 
@@ -51,7 +52,14 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     # The second release of the tutorial reuses the names of its modules.
     page = "docs_tutorial_release_a_change"
     second = [path for path in files if path.parent.name == "release2" or path.name.startswith(page)]
-    for output in check(*(path for path in files if path not in second)), check(*second):
+    (site := tmp_path / "site").mkdir()  # So does the page for web sites, whose files import each other.
+    for name, code in FILES.items():
+        (site / f"{name}.py").write_text(code)
+    for output in (
+        check(*(path for path in files if path not in second)),
+        check(*second),
+        check(*site.iterdir()),
+    ):
         assert output.startswith("Success: "), output
 
 
