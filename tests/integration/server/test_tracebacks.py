@@ -197,6 +197,20 @@ def test_a_history_that_looks_like_a_recursion_is_bounded(logged, monkeypatch):
     assert logged()[0].count("File") <= 21
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_nested_helper_that_raises_again_keeps_the_line_of_the_bug(logged, is_wrapped):
+    def atomic(depth):
+        try:
+            return atomic(depth + 1) if depth < 3 else faulty_rule()
+        except KeyError as error:
+            if is_wrapped and not depth:
+                raise ValueError("refused") from error
+            throw(error)
+
+    apply(Sessions(Plain()), lambda: atomic(0))
+    assert "in faulty_rule" in logged()[0]
+
+
 def test_a_recursion_keeps_its_innermost_frame(logged):
     def walk(depth):
         yield from walk(depth - 1) if depth else faulty_rule()
