@@ -11,8 +11,11 @@ from pyraft.testing.sim.network import SimTransport
 from tests.support.simulated import QUICK, put
 
 
+@pytest.mark.parametrize("starts_late", [False, True])
 @pytest.mark.parametrize("reason", ["No space left", "it is catching up"], ids=["failing", "slow"])
-def test_only_a_failing_join_causes_a_warning_and_a_later_change_names_either(monkeypatch, caplog, reason):
+def test_only_a_failing_join_causes_a_warning_and_a_later_change_names_either(
+    monkeypatch, caplog, reason, starts_late
+):
     is_failing, timeout = reason == "No space left", QUICK.election_timeout
     original = SimTransport.install_snapshot
 
@@ -34,8 +37,14 @@ def test_only_a_failing_join_causes_a_warning_and_a_later_change_names_either(mo
         cluster.run(1)
         monkeypatch.setattr(SimTransport, "install_snapshot", install)
         new = cluster.add_server()
+        if starts_late:  # The leader's first probes fail, which says nothing about the transfer.
+            cluster.run(timeout)
+            cluster.crash(new.id)
         adding = leader.add_voter(new.id, new.address)
-        cluster.run(8 * timeout)
+        cluster.run(timeout)
+        if starts_late:
+            cluster.restart(new.id)
+        cluster.run(7 * timeout)
         assert not warnings()
         error = str(leader.remove_server("n2", timeout=20 * timeout).exception(60))
 
