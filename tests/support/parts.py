@@ -72,6 +72,7 @@ QUICK = (
     "tests/e2e/docs/test_readme.py",
     "tests/e2e/docs/test_web_page.py",
     "tests/e2e/examples/test_example_fixtures.py",
+    "tests/e2e/examples/test_reservations.py::test_an_added_route_is_guarded_and_a_synchronous_one_knows_its_caller",
     "tests/e2e/examples/test_workers.py",
     "tests/released/test_versioned_data.py",
     "tests/sim/conformance/test_check_fsm.py::test_harmless_habit_around_restore_passes",
