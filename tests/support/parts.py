@@ -65,6 +65,7 @@ QUICK = (
     "tests/integration/transport/test_cluster_id.py::test_reading_follower_drops_a_connection_to_the_wrong_member",
     "tests/integration/transport/test_tcp_clusters.py",
     "tests/e2e/cli/test_check_code.py::test_changed_replay_shows_the_command_and_only_its_exception",
+    "tests/e2e/cli/test_help.py",
     "tests/e2e/cli/test_offline.py",
     "tests/e2e/cli/test_offline_on_disk.py::test_check_of_the_code_does_not_copy_the_lost_and_found_of_a_volume",
     "tests/e2e/cli/test_rewind.py",
