@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from contextlib import suppress
 
 import pytest
@@ -206,3 +207,27 @@ def test_recipe_of_the_reference_page_serves_across_a_killed_member(tmp_path, op
         before = site.wait_for(lambda page: "visits" in page, "the site counts")["visits"]
         kill_all(site.directory)
         assert site.wait_for(lambda page: "visits" in page, "the member is back")["visits"] > before
+
+
+def test_command_of_the_reference_page_replaces_the_embedded_member(tmp_path):
+    site = Site(tmp_path, probe="")
+    page = (ROOT / "docs" / "reference" / "embed.md").read_text(encoding="utf-8")
+    hook, source, start, *_, serve = (
+        each.code for each in blocks_of(page.replace("/var/lib/myapp", str(site.directory)), "")
+    )
+    gunicorn = source, *start.split()[:-1], "--bind", site.address
+    (site.home / "gunicorn.conf.py").write_text(hook.replace("=members", f"={{'n1': {site.member!r}}}"))
+    with site.running(*gunicorn):
+        before = site.wait_for(lambda page: "visits" in page, "the site counts")["visits"]
+    wait_until_gone(site.directory)
+
+    (site.home / "gunicorn.conf.py").write_text("")
+    command = [
+        sys.executable,
+        "-m",
+        *serve.replace("\\", "").split()[:-1],
+        f"n1={site.member}",
+        "--until-eof",
+    ]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE), site.running(*gunicorn):
+        assert site.wait_for(lambda page: "visits" in page, "the service responds")["visits"] > before
