@@ -211,6 +211,17 @@ def test_a_nested_helper_that_raises_again_keeps_the_line_of_the_bug(logged, is_
     assert "in faulty_rule" in logged()[0]
 
 
+def test_a_cause_keeps_its_line_below_a_second_use_of_its_handler(logged):
+    def refusing(kind, method):
+        try:
+            return method()
+        except kind as error:
+            raise ValueError("refused") from error
+
+    apply(Sessions(Plain()), lambda: refusing(KeyError, lambda: refusing(OSError, faulty_rule)))
+    assert "in faulty_rule" in logged()[0]
+
+
 def test_a_recursion_keeps_its_innermost_frame(logged):
     def walk(depth):
         yield from walk(depth - 1) if depth else faulty_rule()
