@@ -97,6 +97,7 @@ def test_a_dry_run_rejects_a_server_of_another_cluster(server, tmp_path, capsys)
         tmp_path, id="n2", address=address, clients="127.0.0.1:0", bootstrap={"n2": address}
     ) as other:
         other.raft.wait_for_leader(30)
+        other.raft.barrier().result(30)  # A cluster has no ID before its first commit.
         assert dry_run(server, f"n2={address}") != 0
     assert "another cluster answers" in capsys.readouterr().err
 
