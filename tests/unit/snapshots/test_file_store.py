@@ -300,15 +300,15 @@ def test_threads_can_create_snapshots_concurrently(tmp_path):
     failures = []
 
     def work(thread):
-        try:
-            for number in range(5):
+        for number in range(5):
+            try:
                 id = take(store, b"%d" % (number * 4 + thread), index=number * 4 + thread)
                 store.list()
                 if ids(store)[0] == id:
                     read(store, id)
-        except RaftError as error:
-            if "may have been replaced by a newer one" not in str(error):
-                failures.append(error)
+            except RaftError as error:
+                if "may have been replaced by a newer one" not in str(error):
+                    failures.append(error)
 
     threads = [threading.Thread(target=work, args=(thread,)) for thread in range(4)]
     for thread in threads:
