@@ -14,7 +14,7 @@ from typing import Any
 
 from ...errors import LogNotFoundError
 from ...log import Log, LogType
-from ...logstore.base import LogStore, StableStore
+from ...logstore.base import LogStore, StableStore, read_value
 from ...runtime.overrides import find_override
 from .common import _ContractViolation, short
 from .fields import expect_intact
@@ -294,7 +294,7 @@ def values_round_trip(fixture: _LogStoreFixture) -> None:
         fixture.store.set(key, value)
     for _ in range(2):
         for key, value in values.items():
-            _expect(fixture.store.get(key), value, f"get({key!r})")
+            _expect(read_value(fixture.store, key), value, f"get({key!r})")
         fixture.reopen()
 
 
@@ -311,7 +311,9 @@ def integers_round_trip(fixture: _LogStoreFixture) -> None:
         fixture.reopen()
         _expect(fixture.store.get_uint64(b"n"), number, "get_uint64()")
         _expect(
-            fixture.store.get(b"n"), number.to_bytes(8, "big"), "get() of a value stored with set_uint64()"
+            read_value(fixture.store, b"n"),
+            number.to_bytes(8, "big"),
+            "get() of a value stored with set_uint64()",
         )
 
 
@@ -330,4 +332,4 @@ def log_and_values_are_independent(fixture: _LogStoreFixture) -> None:
     fixture.store.delete_range(1, 99)
     fixture.expect_log([], "deleting the entire log")
     for key in keys:
-        _expect(fixture.store.get(key), b"value of " + key, f"get({key!r}) after the log was deleted")
+        _expect(read_value(fixture.store, key), b"value of " + key, f"get({key!r}) after the log was deleted")
