@@ -387,6 +387,9 @@ def test_client_authenticates_with_tls_and_bearer_token(tmp_path):
                 next(client.watch("x"))
         with Client(server.clients, token="secret", timeout=0.5) as client, pytest.raises(NotAppliedError):
             client.put("x", b"3").result()
+        with Client(server.clients, token="secret", timeout=0.5) as client:
+            # On a stalled machine, a call can time out before its first attempt has failed.
+            eventually(lambda: "may require TLS" in str(client.get("x").exception()))
 
 
 def take_a_lock(client):

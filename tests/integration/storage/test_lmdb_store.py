@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import itertools
 import json
 import os
@@ -14,6 +15,7 @@ import struct
 import subprocess
 import sys
 import threading
+from contextlib import closing
 
 import lmdb
 import pytest
@@ -538,6 +540,15 @@ def test_second_open_in_same_process_is_rejected(path):
         LMDBStore(path, server_id="s1")
     store.close()
     LMDBStore(path).close()
+
+
+def test_holder_with_the_same_process_id_in_another_container_is_not_this_process(path, tmp_path):
+    LMDBStore(path).close()
+    with closing(LMDBStore(tmp_path / "other")), open(path / directory.LOCK, "w") as held:
+        print(os.getpid(), "s1", file=held, flush=True)
+        fcntl.flock(held, fcntl.LOCK_EX)
+        with pytest.raises(StorageError, match=rf"process {os.getpid()} \(server 's1'\)"):
+            LMDBStore(path)
 
 
 def test_open_from_second_process_reports_lock_holder(path):
