@@ -8,13 +8,19 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ..runtime.logs import GuardedLogger
+
 if TYPE_CHECKING:
-    from opentelemetry.trace import SpanContext, Tracer
+    from opentelemetry.trace import Span, SpanContext, Tracer
 
     from .http.transport import Endpoint, HttpResponse
     from .outbox import Command
+
+_log = GuardedLogger(__name__)
 
 
 def find_tracer() -> Tracer | None:
@@ -36,6 +42,36 @@ def trace_headers(span: SpanContext) -> dict[str, str]:
     if span.trace_state:
         headers["tracestate"] = span.trace_state.to_header()
     return headers
+
+
+class GuardedSpan:
+    """A ``start_as_current_span`` block that logs an exception from the application's sampler or span processors.
+
+    OpenTelemetry lets those exceptions through. They would fail every request, even one that has been applied.
+    """
+
+    def __init__(self, tracer: Tracer, *args: Any, **kwargs: Any) -> None:
+        self._start = partial(tracer.start_as_current_span, *args, **kwargs)
+        self._block: AbstractContextManager[Span] | None = None
+
+    def __enter__(self) -> Span:
+        try:
+            block = self._start()
+            span = block.__enter__()
+        except Exception:
+            from opentelemetry.trace import INVALID_SPAN
+
+            _log.exception("failed to start a span")
+            return INVALID_SPAN
+        self._block = block
+        return span
+
+    def __exit__(self, *error: Any) -> None:
+        try:
+            if self._block is not None:
+                self._block.__exit__(*error)
+        except Exception:
+            _log.exception("failed to end a span")
 
 
 class ClientTracing:
@@ -69,7 +105,8 @@ class ClientTracing:
             "server.address": endpoint.host,
             "server.port": endpoint.port,
         }
-        with self._tracer.start_as_current_span(
+        with GuardedSpan(
+            self._tracer,
             "pyraft send",
             trace.set_span_in_context(trace.NonRecordingSpan(spans[0])),
             trace.SpanKind.CLIENT,
