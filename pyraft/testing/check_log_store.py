@@ -15,7 +15,7 @@ from typing import Any
 
 from ..errors import ConfigError, LogNotFoundError
 from ..log import Log
-from ..logstore.base import LogStore, StableStore
+from ..logstore.base import LogStore, StableStore, read_value
 from .conformance.common import (
     ImportFailedError,
     NotImportableError,
@@ -201,7 +201,8 @@ def what_was_stored_survives_a_kill(fixture: _LogStoreFixture) -> None:
     fixture.home, fixture.store = home, fixture.open_store(home)
     fixture.expect_log([*logs(2, 19), *logs(20, 29, term=3)], "killing the process right after its writes")
     if is_stable:
-        _expect(fixture.store.get(b"vote"), b"n1", "get() of a value set right before the process was killed")
+        vote = read_value(fixture.store, b"vote")
+        _expect(vote, b"n1", "get() of a value set right before the process was killed")
 
 
 def _write_without_closing(load: Callable[[], Any], home: str) -> bool:

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from ...errors import NotDeliveredError, TransportError
+from ...runtime.logs import without_loop_announcement
 from .transport import Endpoint, HttpRequest, HttpResponse, HttpTransport, RequestExpiredError, StatusError
 
 AsgiApp = Callable[[dict[str, Any], Callable[[], Any], Callable[[Any], Any]], Awaitable[None]]
@@ -22,7 +23,8 @@ class AsgiTransport(HttpTransport):
         An application is tied to one event loop, so ``new_app`` must return a new one on each call.
         """
         self._app = new_app()
-        self._loop = asyncio.new_event_loop()
+        with without_loop_announcement():
+            self._loop = asyncio.new_event_loop()
         self._task: asyncio.Task[Any] | None = None
         self._is_closed = False
         # The thread that pops this item owns the loop. A lock could deadlock, because the garbage collector
