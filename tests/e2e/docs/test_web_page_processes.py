@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +18,7 @@ from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses, free_ports
-from tests.support.serve_processes import Process, find_leader, is_ready, pyraft, settled
+from tests.support.serve_processes import Process, find_leader, is_ready, pyraft, pyraft_process, settled
 from tests.support.web_page import DEVELOP
 from tests.support.workers import edit, environment
 
@@ -56,6 +57,47 @@ def test_ctrl_c_and_an_edited_rule_in_development(site, spawn):
 
         assert site.submit(1, key, site.seats.Seats.hold, "a1", "ann") == 1
         assert site.submit(1, uuid4(), site.seats.Seats.hold, "a2", "ann") == 20
+
+
+GEVENT_WORKER = """
+import os, signal, sys
+import cluster, seats
+
+member = int(sys.argv[1])
+cluster.client.call(seats.Seats.taken).result()
+if os.fork():
+    sys.exit(bool(os.wait()[1]))
+import gevent.monkey
+gevent.monkey.patch_all()
+from tests.support.clusters import eventually
+
+def failure(timeout):
+    return cluster.client.with_timeout(timeout).call(seats.Seats.taken).exception()
+
+eventually(lambda: not failure(5), "the worker is served")
+os.kill(member, signal.SIGSTOP)
+assert all(each.get() for each in [gevent.spawn(failure, 0.3) for _ in range(5)])
+eventually(lambda: "not sent" in str(failure(0.3)), "calls fail at once")
+os.kill(member, signal.SIGCONT)
+eventually(lambda: not failure(5), "the worker has recovered")
+"""
+
+
+@pytest.mark.version_dependent
+def test_worker_that_gevent_patches_after_a_preloading_fork_recovers_from_an_outage(site, tmp_path):
+    pytest.importorskip("gevent")
+    peer, clients = free_ports(2)
+    member = Process(tmp_path, "n1", clients, {"n1": peer})
+    member.command.append("--fsm=seats:Seats")
+    with settled([member]):
+        done = subprocess.run(
+            [sys.executable, "-c", GEVENT_WORKER, str(member.process.pid)],
+            env=environment(tmp_path) | {"PYRAFT_SERVERS": member.clients},
+            capture_output=True,
+            text=True,
+            timeout=4 * WAIT_TIMEOUT,
+        )
+    assert done.returncode == 0, done.stderr
 
 
 def render_key(web):
@@ -106,11 +148,14 @@ def test_each_form_reaches_both_frameworks_and_runs_once(site, spawn, tmp_path):
             member.start()
         eventually(lambda: all(map(is_ready, members)), "all members are ready", pause=0.1)
 
+    edit(Path("seats.py"), "if seat in self.holders", "if 1 / len(seat) and seat in self.holders")  # A bug.
     with settled(members), ThreadPoolExecutor(2) as pool:
         start_web_servers()
         leader = eventually(lambda: find_leader(members), "there is a leader")
         send_forms_during(leader.kill)
         assert [send(web, {"key": uuid4(), "seat": "0"}) for web in webs] == [409, 409]
+        assert [send(web, forms[0] | {"seat": "other"}) for web in webs] == [409, 409]
+        assert [send(web, {"key": uuid4(), "seat": ""}) for web in webs] == [500, 500]
 
         # The second member goes silent. Only the first form of the outage may take effect.
         (silent := members[members.index(leader) - 1]).freeze()
@@ -120,6 +165,8 @@ def test_each_form_reaches_both_frameworks_and_runs_once(site, spawn, tmp_path):
         silent.thaw()
         start(leader)
 
+        pyraft("backup", "seats.backup", "--timeout", WAIT_TIMEOUT, servers=members)
+        pyraft_process("check", "seats.backup", "--fsm", "seats2:Seats", "--strict")
         for member in members:
             send_forms_during(member.process.terminate)
             member.process.communicate(timeout=WAIT_TIMEOUT)
@@ -135,4 +182,5 @@ def test_each_form_reaches_both_frameworks_and_runs_once(site, spawn, tmp_path):
             taken = set(client.call(site.seats2.Seats.taken).result())
         assert taken | {"25"} == {form["seat"] for form in forms}  # That form has had only a 503.
         assert {send(web, form) for form in forms for web in webs} <= SENT
+        assert [send(web, {"key": uuid4(), "seat": "0"}) for web in webs] == [409, 409]
         assert "3 of 3" in pyraft("verify", "--timeout", WAIT_TIMEOUT, servers=members)
