@@ -115,15 +115,15 @@ MUTANTS = [
     Mutant(
         "restored-result-size-counts-recent-results",
         "store/session_table.py",
-        "for result in results[:-_RECENT_RESULTS])",
-        "for result in results)",
+        "_counted_size, results[:-_RECENT_RESULTS])",
+        "_counted_size, results)",
         "the newest results do not count toward a session's size limit",
         workload="service",
     ),
     Mutant(
         "restored-result-size-reset",
         "store/session_table.py",
-        "self._old_bytes = sum(len(result) for result in results[:-_RECENT_RESULTS])",
+        "self._old_bytes = sum(map(_counted_size, results[:-_RECENT_RESULTS]))",
         "self._old_bytes = 0",
         "older unacknowledged results count toward a session's size limit",
         workload="service",
