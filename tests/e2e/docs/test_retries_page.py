@@ -15,7 +15,7 @@ from tests.support.simulated import check_outcome
 
 SMALL_LOGS = Config(snapshot_threshold=10, snapshot_interval=0.5, trailing_logs=2)
 REUSED, REFUSED = {"error": "another request used this key"}, {"error": "not enough credit"}
-CACHE, STREAMED, TABLE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
+_, CACHE, STREAMED, TABLE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
 (ADOPTION,) = (block.code for block in BLOCKS if "class CachedSeats" in block.code)
 
 
