@@ -18,7 +18,6 @@ QUICK = (
     "tests/integration/client/test_client.py",
     "tests/integration/client/test_fail_fast.py",
     "tests/integration/client/test_failover.py",
-    "tests/integration/client/test_forks.py::test_only_the_greenlet_of_a_loop_may_not_wait",
     "tests/integration/client/test_future_misuse.py",
     "tests/integration/lifecycle/test_changed_replay.py::test_previous_code_repairs_the_state_after_restarts_snapshots_and_backups",
     "tests/integration/lifecycle/test_check_reads.py",
@@ -108,6 +107,7 @@ QUICK = (
 
 ESSENTIAL = (
     "tests/integration/lifecycle/test_processes.py::test_multiprocess_cluster_lifecycle_under_writes_loses_nothing",
+    "tests/integration/client/test_forks.py::test_only_the_greenlet_of_a_loop_may_not_wait",
 )
 """The tests that belong to the quick part although they are marked as slow."""
 
