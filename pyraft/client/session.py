@@ -24,6 +24,8 @@ from ..errors import (
 from ..runtime import NotifyChannel
 from ..store.codec import pack
 from ..store.formats.session_ttl import unique_ttl
+from ..store.session_table import safe_batch_size
+from ..store.versions import UNSIZED_RESULTS
 from .http.codec import decode_fields
 from .http.connection import LivenessCheck
 from .http.endpoints import EndpointPool
@@ -119,6 +121,7 @@ class ClientSession:
         self._batch_micros = int(1e6 * min(_BATCH_SECONDS, ttl / 8, timeout / 8))
         self._batch_commands = MAX_BATCH_COMMANDS
         self._burst_commands = _FIRST_BATCH
+        self._safe_commands = MAX_BATCH_COMMANDS
         self._is_cluster_slow = False  # Whether the server closest to the leader has just reported a timeout.
         self._keepalive_at = inf
         self._keepalive_requested = False
@@ -236,7 +239,11 @@ class ClientSession:
                 return False
             self._open()
         else:
-            burst = MAX_BATCH_COMMANDS if self._outbox.has_store else self._burst_commands
+            burst = (
+                MAX_BATCH_COMMANDS
+                if self._outbox.has_store
+                else min(self._burst_commands, self._safe_commands)
+            )
             batch = self._outbox.next_batch(self._max_command_bytes, min(self._batch_commands, burst))
             self._burst_commands = max(_BATCH_GROWTH * len(batch), _FIRST_BATCH)
             if not batch and self._runtime.now() < self._keepalive_at and not self._keepalive_requested:
@@ -328,6 +335,8 @@ class ClientSession:
         if self._outbox.side_store != "on":  # It is never disabled again, but a member may lag.
             self._outbox.side_store = response.headers.get("pyraft-store", self._outbox.side_store)
         self._record_success(sent_at)
+        if results and not self._outbox.has_store:  # The results of a Store are the same on all members.
+            self._safe_commands = safe_batch_size(results) if _limits_sizes(response) else MAX_BATCH_COMMANDS
         self._outbox.complete(batch, results, self._write_timeout.elapsed)
         # The outcome of commands without a result is unknown.
         self._outbox.finish_attempt(batch, is_not_applied=False)
@@ -493,6 +502,12 @@ class ClientSession:
         self._outbox.last_error = self._retry.explain(error)
         if not self._is_cluster_slow:  # Otherwise the next server would be no faster, and may be silent.
             self._retry.rotate(self._ttl / _KEEPALIVES_PER_TTL if self.id else inf)
+
+
+def _limits_sizes(response: HttpResponse) -> bool:
+    """Return whether the size of a session's results may still decide whether a member runs a command."""
+    version = response.headers.get("pyraft-cluster-version", "")[:18]
+    return not version.isdecimal() or int(version) < UNSIZED_RESULTS
 
 
 def _closed_error() -> NotAppliedError:

@@ -10,7 +10,9 @@ You need this module only to use ``Sessions`` with a client protocol of your own
 - ``Log(data=command, extensions=do(session, number, answered_below))`` applies a command once. Commands are
   applied in the order of their numbers. One that arrives early is rejected with ``NotAppliedError``; resend it
   after its predecessors.
-- A session caches at most 1,024 results and about 1 MiB.
+- A session caches at most 1,024 results of 1 MiB each. Keep at most 64 of its commands unacknowledged: without a
+  ``Server``, the cluster version stays below 6, and the total size of any further results decides whether a command
+  runs. That size may differ between members, as the text of an error does.
 - The leader's application must expire idle sessions with ``end_session(session, term)``. ``Sessions.open`` lists
   their TTLs.
 - After a restore, ``session_ended`` is called for the backup's sessions only after their TTL.

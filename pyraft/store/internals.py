@@ -74,12 +74,17 @@ class SessionsInternals:
         """The packed manifests, or empty bytes."""
         return self._sessions._table.manifests
 
+    @property
+    def has_keys(self) -> bool:
+        """Whether the state has keys of ``Client.call_once``."""
+        return self._sessions._has_keys()
+
     def store_entry(self, command: bytes) -> Log:
         """Return an entry that applies ``command`` to the store, be that the state machine or beside it."""
         return Log(data=command, extensions=b"" if self._sessions._side is None else extensions.do_in_store())
 
     def guard_restores(self, check: Callable[[int, bool], None]) -> None:
-        """Call ``check`` on the FSM thread before a restore raises the cluster version or enables the store.
+        """Call ``check`` on the FSM thread before a restore changes a version, enables the store or brings keys.
 
         It receives the version and whether the store would be enabled, and raises to reject the restore.
         """

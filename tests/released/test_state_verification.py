@@ -8,6 +8,7 @@ import pytest
 
 from pyraft import Client
 from pyraft.cli.main import main
+from pyraft.store.versions import MAX_VERSION
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
@@ -113,7 +114,7 @@ def test_sqlite_members_of_two_releases_apply_a_cascading_drop_alike(tmp_path, c
             eventually(lambda: run("status")[0] == 0, "the cluster is healthy")
 
             upgrade(servers[2])
-            eventually(lambda: run("status")[1].count("4/5") == 3, "the cluster version rises")
+            eventually(lambda: run("status")[1].count(f"4/{MAX_VERSION}") == 3, "the cluster version rises")
             assert "the rows of c" in str(client.apply(family + b"; DROP TABLE p").exception())
             eventually(lambda: equal_members() == list(IDS), "all members are equal")
     finally:

@@ -11,6 +11,7 @@ from pyraft import FSM, FSMFailedError, Log, NotAppliedError, Raft, RaftError
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
 from pyraft.store import Replicated, Sessions, SqliteFSM, command, encode_call, extensions
+from pyraft.store.versions import MAX_VERSION
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, config, elect, eventually, settle
 
@@ -105,7 +106,7 @@ class Hosts:
             self.await_version()
 
     def await_version(self):
-        eventually(lambda: all(server.fsm.cluster_version == 5 for server in self.servers.values()))
+        eventually(lambda: all(server.fsm.cluster_version == MAX_VERSION for server in self.servers.values()))
 
     def start(self, id, host):
         """Restart ``id`` as a ``Server``, on ``Raft.open``, or on ``Raft.open`` with the wrapper ``host``."""

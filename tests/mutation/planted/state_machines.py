@@ -58,7 +58,7 @@ KEY_VALUE_STORE = Suite(
         (
             "session-results-unbounded",
             "store/session_table.py",
-            "if len(self._old) + len(self._new) >= MAX_RESULTS or self._old_bytes >= MAX_RESULT_BYTES:",
+            "if len(self._old) + len(self._new) >= MAX_RESULTS or is_too_large:",
             "if False:",
         ),
         (

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from ....errors import ConfigError, UnsupportedProtocolError
 from ....futures import RaftFuture
 from ....raft import Raft
 from ....runtime import Runtime
 from ....store import Sessions
+from ....store.calls import ONCE_TERM
 from ....store.dispatch import class_versions, is_store
 from ....store.internals import SessionsInternals
 from ..futures import chain
+from ..proposals import describe_request
 from ..survey import (
     PROBE_TIMEOUT,
     Description,
@@ -23,6 +25,10 @@ from ..survey import (
     supported_features,
 )
 from .enabling import ClusterVersions, check_caught_up
+
+T = TypeVar("T")
+
+_HAS_KEYS = "has keys of Client.call_once, which need pyraft 0.12 and a class that allows them. Upgrade"
 
 
 class Vetting:
@@ -58,14 +64,32 @@ class Vetting:
             lacking = find_lacking(supported, probed.result(), may_be_silent=addresses)
             return self._raft.read_index(PROBE_TIMEOUT) if any(lacking) else None
 
-        def check_and_add(caught_up: RaftFuture[Any]) -> RaftFuture[Any]:
+        def check(caught_up: RaftFuture[Any]) -> RaftFuture[Any]:
             for id, about in probed.result().items():
                 if about is not None and (reason := self._why_unsuitable(addresses[id], about)):
                     raise ConfigError(f"cannot add {id!r}: {reason}")
             check_caught_up(caught_up)
+            return self._then(self._find_lacking_keys(addresses), add_unless_lacking)
+
+        def add_unless_lacking(lacking: RaftFuture[list[str]]) -> RaftFuture[Any]:
+            if ids := lacking.result():
+                raise ConfigError(f"cannot add {ids[0]!r}: the state {_HAS_KEYS} {ids[0]}")
             return add()
 
-        return self._then(self._then(probed, catch_up_if_needed), check_and_add)
+        return self._then(self._then(probed, catch_up_if_needed), check)
+
+    def _find_lacking_keys(self, addresses: Mapping[str, str | None]) -> RaftFuture[list[str]]:
+        """Return a future for the servers that say that they cannot load the state's keys of ``call_once``.
+
+        Releases with and without such keys support cluster version 5, so only this question tells them apart.
+        """
+        question = describe_request("code", class_versions(self._sessions)[0], [ONCE_TERM])
+        asked = addresses if SessionsInternals(self._sessions).has_keys else {}
+        # A release without manifests ignores the question, and sends its usual description.
+        return self._then(
+            self._surveyor.probe(asked, (question, {})),
+            lambda done: [id for id, about in done.result().items() if about and about.get("lacks", True)],
+        )
 
     def _why_unsuitable(self, address: str, about: Description) -> str:
         enabled = self._versions.enabled()
@@ -95,19 +119,15 @@ class Vetting:
         return ""
 
     def _check_restore(self, version: int, enables_store: bool) -> None:
-        """Reject a restore that changes a version or enables the store, if members would stop at it.
+        """Reject a restore that changes a version, enables the store or brings keys, if members would stop at it.
 
-        Only the loaded backup shows what it needs, so this runs on the FSM thread and blocks it for one survey.
+        Only the loaded backup shows what it needs, so this runs on the FSM thread and blocks it for the surveys.
         A restore often follows a disaster, so members that are down do not prevent it while a quorum responds.
 
         Raises:
             UnsupportedProtocolError: If the restore is rejected. The message names the members.
         """
-        surveyed, finished = self._surveyor.survey(), self._runtime.signal()
-        surveyed.add_done_callback(lambda _: finished.set())
-        if not finished.wait(2 * PROBE_TIMEOUT):
-            raise UnsupportedProtocolError("the members did not report their features in time; retry")
-        survey = surveyed.result()
+        survey = self._wait_for(self._surveyor.survey())
         may_be_silent = survey.descriptions if survey.has_quorum() else ()
         lacking = find_lacking(Features(version, store=enables_store), survey.descriptions, may_be_silent)
         if any(lacking):
@@ -120,3 +140,13 @@ class Vetting:
             raise UnsupportedProtocolError(
                 f"its state has class version {loaded}, which is missing on {', '.join(ids)}. Deploy that class there"
             )
+        running = dict.fromkeys(id for id, about in survey.descriptions.items() if about)
+        if ids := self._wait_for(self._find_lacking_keys(running)):
+            raise UnsupportedProtocolError(f"its state {_HAS_KEYS} {', '.join(ids)}")
+
+    def _wait_for(self, answers: RaftFuture[T]) -> T:
+        finished = self._runtime.signal()
+        answers.add_done_callback(lambda _: finished.set())
+        if not finished.wait(2 * PROBE_TIMEOUT):
+            raise UnsupportedProtocolError("the members did not report their features in time; retry")
+        return answers.result()

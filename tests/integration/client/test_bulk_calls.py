@@ -1,0 +1,75 @@
+"""How many of a client's pipelined commands enter the log together, if their results are large."""
+
+from collections import Counter
+from contextlib import contextmanager
+
+import pytest
+
+from pyraft import Configuration
+from pyraft.client import session
+from pyraft.server import Server
+from pyraft.store.extensions import read_extension
+from pyraft.store.versions import UNSIZED_RESULTS
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.sessions import Ledger
+
+
+class Batches(Ledger):
+    """Counts the commands that ran, by the acknowledgment that they carried."""
+
+    def __init__(self):
+        super().__init__()
+        self.sizes = Counter()
+
+    def apply(self, log):
+        self.sizes[read_extension(log).answered_below] += 1
+        return super().apply(log)
+
+
+@contextmanager
+def client_at(version, tmp_path, monkeypatch):
+    monkeypatch.setattr("pyraft.server.gateway.survey.MAX_VERSION", version)
+    monkeypatch.setattr(session, "_BATCH_SECONDS", 1000)  # A busy machine would send smaller batches.
+    state = Batches()
+    with Server(tmp_path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0", fsm=state) as server:
+        server.raft.bootstrap_cluster(Configuration.of_voters({"n1": server.raft.status().address})).result()
+        with server.client(ttl=8 * WAIT_TIMEOUT, timeout=8 * WAIT_TIMEOUT) as client:
+            yield client, state
+        assert server.fsm.cluster_version == version
+
+
+def send_in_bulk(client, command, count):
+    """Queue all commands before the first is sent, and return their futures once they are done."""
+    sender = client._context.session
+    sender._task, start = object(), sender.start
+    futures = [client.apply(command) for _ in range(count)]
+    sender._task = None
+    start()
+    for future in futures:
+        future.exception()
+    return futures
+
+
+@pytest.mark.parametrize(
+    ("version", "command", "largest"),
+    [
+        (UNSIZED_RESULTS - 1, b"raise", 80),
+        (UNSIZED_RESULTS - 1, b"long3000", 151),
+        (UNSIZED_RESULTS - 1, b"small", 320),
+        (UNSIZED_RESULTS, b"raise", 320),
+        (UNSIZED_RESULTS, b"long3000", 320),
+    ],
+)
+def test_client_stays_far_from_the_size_limit_only_while_it_applies(
+    version, command, largest, tmp_path, monkeypatch
+):
+    with client_at(version, tmp_path, monkeypatch) as (client, state):
+        send_in_bulk(client, command, 16 + 64 + 256 + 320)
+    assert (max(state.sizes.values()), len(state.entries)) == (largest, 656)
+
+
+def test_leader_appends_only_the_commands_whose_results_should_fit_in_a_response(tmp_path, monkeypatch):
+    with client_at(UNSIZED_RESULTS, tmp_path, monkeypatch) as (client, state):
+        futures = send_in_bulk(client, b"long40000", 200)
+    assert [len(future.result()) for future in futures] == [40_000] * 200
+    assert (max(state.sizes.values()), len(state.entries)) == (26, 200)
