@@ -346,7 +346,7 @@ def test_server_uses_only_options_of_the_oldest_supported_uvicorn(server, monkey
             super().__init__(*arguments, **options)
 
     monkeypatch.setattr(uvicorn, "Config", Config)
-    _http_server(server._app, None)._loop.close()
+    _http_server(server._app, None)
     assert used_options
     assert used_options - set(UVICORN_0_34.split()) == set()
 
