@@ -23,6 +23,8 @@ _PERSIST_STALL_SAMPLES = 60
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)\n(?:    (.{1,200}))?', re.MULTILINE)
 _MAX_FRAMES = 6
+_LONG_OPERATIONS = {"restore": "restore", "run_staged_restore": "restore", "_migrate": "migration"}
+"""pyraft's functions that may rightly take minutes without visible progress, and their names in a message."""
 
 
 class ProgressMonitor:
@@ -84,9 +86,10 @@ class ProgressMonitor:
         self._fsm_samples = (self._fsm_samples if position == self._fsm_position else 0) + has_work
         self._fsm_position = position
         if self._fsm_samples > _STALL_SAMPLES:
+            trace = self._read(stack)
             self._fsm_problem = (
                 f"the state machine has made no progress for {(self._fsm_samples - 1) * _INTERVAL:.0f} s "
-                f"{fsm.status.describe_work()}: {self._locate(stack)}. Unblock that code, or restart this server"
+                f"{fsm.status.describe_work()}: {_application_frames(trace)}. {_advice(_long_operation(trace))}"
             )
             fsm.status.mark_stalled(position)
 
@@ -97,15 +100,15 @@ class ProgressMonitor:
         self._persist_position = position
         if self._persist_samples == _PERSIST_STALL_SAMPLES:
             self._node.log.warning(
-                "FSMSnapshot.persist has written nothing for %.0f s: %s. The log grows until it returns. "
-                "Unblock that code, or restart this server",
+                "FSMSnapshot.persist has written nothing for %.0f s: %s. The log grows until it returns. %s",
                 self._persist_samples * _INTERVAL,
-                self._locate(stack),
+                _application_frames(self._read(stack)),
+                _advice("restore" if self._node.fsm.snapshots.has_staged_restore else None),
             )
 
-    def _locate(self, stack: Callable[[], str]) -> str:
+    def _read(self, stack: Callable[[], str]) -> str:
         # A leader gives way because of a stall, so the stall must be recorded even without its location.
-        return _application_frames(self._node.run_diagnostic("read a thread's stack", stack) or "")
+        return self._node.run_diagnostic("read a thread's stack", stack) or ""
 
     def _sample_commit(self) -> None:
         node, state = self._node, self._node.state
@@ -134,6 +137,22 @@ class ProgressMonitor:
             if ahead > MAX_TIME_AHEAD
             else None,
         )
+
+
+def _long_operation(stack: str) -> str | None:
+    """Return the name of the restore or migration that a thread is running, or None.
+
+    Only the stack shows a migration, because the core passes it to the state machine like any other command.
+    """
+    functions = [function for file, _, function, _ in _FRAME.findall(stack) if file.startswith(_PACKAGE)]
+    return next((_LONG_OPERATIONS[name] for name in functions if name in _LONG_OPERATIONS), None)
+
+
+def _advice(operation: str | None) -> str:
+    if operation is None:
+        return "Unblock that code, or restart this server"
+    # A restart repeats the work, and a leader that stops during a restore may need a rebuild.
+    return f"A {operation} is in progress, which takes long for a large state. Let it finish, unless that code is stuck"
 
 
 def _application_frames(stack: str) -> str:

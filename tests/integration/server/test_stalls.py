@@ -101,6 +101,8 @@ def test_a_stuck_migration_is_reported(tmp_path, capsys):
         try:
             client.call(NewOrders.place, "")
             eventually(lambda: server.raft.status().is_stalled, "the migration is stuck")
+            problems = " ".join(server.raft.status().problems)
+            assert "A migration is in progress" in problems and "restart" not in problems
             client.call(Orders.place, "")
             client.call(Orders.count)
             check_views(server, capsys, "down")

@@ -6,8 +6,10 @@ import re
 
 import pytest
 
-from pyraft import FSM, BatchingFSM, Config
+from pyraft import FSM, BatchingFSM, Config, FSMSnapshot
+from pyraft.fsm import BackupRewriter
 from tests.support.simulated import roles
+from tests.support.simulated_restores import restore
 
 CONFIG = Config(commit_timeout=0.5)
 
@@ -24,7 +26,7 @@ class Machine(FSM):
         return b""
 
     def restore(self, source):
-        pass
+        self.hook(b"restore")
 
 
 class Batching(Machine, BatchingFSM):
@@ -58,6 +60,7 @@ def test_a_stuck_leader_names_its_entry_and_line_and_hands_over(start, machine, 
     signal.set()
     future.result(1)
     assert re.search(rf"at entry {future.index}: test_progress.py:\d+ in apply.*signal.wait", problem)
+    assert problem.endswith("restart this server")
     assert not leader.raft.status().problems
     assert caplog.text.count("no progress") == 2
 
@@ -117,3 +120,52 @@ def test_a_leader_reports_an_entry_that_its_disk_does_not_commit(start, monkeypa
     assert status.is_stalled
     assert re.match(f"entry {future.index} has not been committed .* this server's disk", status.problems[0])
     assert not raft.status().is_stalled
+
+
+def test_a_long_restore_is_not_told_to_restart(start):
+    cluster = start(3, 1, Machine, CONFIG)
+    cluster.apply(b"first")
+    servers = list(roles(cluster))
+    for server in servers:
+        block(server, b"restore", 13)
+    restored = restore(servers[0])
+    for server in servers[:2]:  # The followers then install the leader's snapshot.
+        cluster.run(12)
+        [problem] = server.raft.status().problems
+        assert "A restore is in progress" in problem and "restart" not in problem
+        cluster.run(1)
+    restored.result(5)
+
+
+def test_a_restore_that_waits_for_a_stuck_command_does_not_excuse_it(start):
+    cluster = start(1, 1, Machine, CONFIG)
+    cluster.apply(b"first")
+    leader = cluster.leader()
+    block(leader, b"hang", 13)
+    leader.raft.apply(b"hang")
+    cluster.run(1)
+    restored = restore(leader)
+    cluster.run(11)
+    assert leader.raft.status().problems[0].endswith("restart this server")
+    restored.result(5)
+
+
+def test_the_slow_write_of_a_restored_state_is_not_told_to_restart(start, caplog):
+    class Slow(FSMSnapshot):
+        def persist(self, sink):
+            leader.raft._runtime.signal().wait(63)
+            sink.write(b"state")
+
+    class Rewriter(Machine, BackupRewriter):
+        def restore_backup(self, source, index):
+            return True
+
+        def rewritten_backup(self, open_backup):
+            return Slow()
+
+    cluster = start(1, 1, Rewriter, CONFIG)
+    cluster.apply(b"first")
+    leader = cluster.leader()
+    restore(leader).result(70)
+    assert "no progress" in caplog.text and "written nothing" in caplog.text
+    assert "restart" not in caplog.text
