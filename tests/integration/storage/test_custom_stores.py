@@ -92,9 +92,9 @@ def test_wiped_directory_is_rejected_if_its_snapshot_replaced_the_entire_log(tmp
 
 def test_parts_of_another_server_are_rejected(tmp_path, stores):
     write(tmp_path / "a", **stores)
-    with pytest.raises(ConfigError, match="store belongs to the server 'n1'"):
+    with pytest.raises(ConfigError, match=r"store belongs to the server 'n1'.* keep the ID 'n1'"):
         open_alone(tmp_path / "b", "n2", **stores)
-    with pytest.raises(ConfigError, match="/a belongs to the server 'n1'"):
+    with pytest.raises(ConfigError, match=r"/a belongs to the server 'n1'.* keep the ID 'n1'"):
         open_alone(tmp_path / "a", "n2", log_store=InmemStore())
     write(tmp_path / "c", log_store=InmemStore())
     with pytest.raises(CorruptStoreError, match="stable store of n1 was wiped or replaced"):
