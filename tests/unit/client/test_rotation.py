@@ -84,3 +84,25 @@ def test_a_joining_server_tries_the_names_in_turn():
     assert (
         " ".join(label(target._endpoint) for target in targets.each(runtime.signal())) == "a0 b1 c0 a1 b0 a2"
     )
+
+
+@pytest.mark.parametrize(
+    ("responder", "is_down", "expected"),
+    [("a:1", False, "a0 c0 d0"), ("a:1", True, "c0 d0"), ("d:1", False, "c0 d0")],
+    ids=["tunnel", "the configured server has failed too", "discovered responder"],
+)
+def test_a_silent_discovered_leader_leads_back_to_the_configured_responder(responder, is_down, expected):
+    runtime = ThreadRuntime()
+    pool = new_pool("a", runtime)
+    pool.update_members([{"clients": f"{name}:1"} for name in "bcd"])
+    endpoint = next(each for each in pool.all if str(each) == responder)
+    pool.record_response(endpoint)
+    if is_down:
+        pool.avoid(endpoint)
+    pool.record_leader_hint("b:1")
+    retry = RetryPolicy(pool, runtime, "test")
+    assert label(retry.endpoint) == "b0"
+    retry.record_unreachable(retry.endpoint)
+    for step in expected.split():
+        retry.rotate(0)
+        assert label(retry.endpoint) == step
