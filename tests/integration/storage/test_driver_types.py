@@ -5,9 +5,11 @@ from dataclasses import replace
 import pytest
 
 from pyraft import FSM, Log, LogStore, LogType, Raft, RaftError, StableStore
+from pyraft.core.state.node_log import NodeLog
 from pyraft.logstore import InmemStore
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import check_log_store
+from pyraft.testing.conformance.fields import differences, field_types, samples
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
 
@@ -45,9 +47,9 @@ class Database(LogStore, StableStore):
 
     def get_log(self, index):
         log = self.rows.get_log(index)
-        names = ["index", "term", "type", "data", "extensions", "appended_at", "encoded"]
-        row = [self.driver.get(name, lambda same: same)(getattr(log, name)) for name in names]
-        return Log(*row if self.keeps_encoding else row[:-1])
+        names = [*field_types(Log), "encoded"]
+        row = {name: self.driver.get(name, lambda same: same)(getattr(log, name)) for name in names}
+        return Log(**row if self.keeps_encoding else row | {"encoded": None})
 
     def store_logs(self, logs):
         self.rows.store_logs(logs)
@@ -88,6 +90,21 @@ def test_every_command_survives_a_restart(tmp_path, name, convert, keeps_encodin
     run(tmp_path, store, "a")
 
     assert run(tmp_path, store, "b") == ["first", "a!", "b!"]
+
+
+@pytest.mark.parametrize("keeps_encoding", [False, True])
+@pytest.mark.parametrize(("name", "convert"), [pair for pair in CONVERTIBLE if pair[0] != "value"])
+def test_converted_entry_keeps_every_field(name, convert, keeps_encoding):
+    entry = samples(Log, index=1, type=LogType.BARRIER)[0]
+    assert all(getattr(entry, field) != getattr(Log(), field) for field in field_types(Log))
+    if keeps_encoding:
+        entry.encoded += b"\x78\x01"  # Field 15, as a later version might add it.
+    store = Database(keeps_encoding, **{name: convert})
+    store.store_logs([entry])
+    log = NodeLog(store)
+
+    for read in log.stored(1), *log.read(1, 1, 1000):
+        assert differences(read, entry) == ""
 
 
 @pytest.mark.parametrize(
