@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote
 
+from .._advice import to_cli_advice
 from ..client.http.transport import Endpoint, HttpResponse
 from .cluster import ClusterClient, RejectedError, checked_text
 from .exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
@@ -268,7 +269,7 @@ def _decode_object(field: str, endpoint: Endpoint, response: HttpResponse) -> di
 def _print_verification(result: dict[str, Any]) -> None:
     digests, unchecked = result["digests"], result["unchecked"]
     differing = result["divergence"]["members"] if result["divergence"] else ()
-    rows = [(id, None, f"unchecked: {reason}") for id, reason in unchecked.items()]
+    rows = [(id, None, f"unchecked: {to_cli_advice(reason)}") for id, reason in unchecked.items()]
     agreeing = "equal" if len(digests) > 1 else "unchecked: there is no other digest to compare it with"
     rows += [(id, digest[:16], "diverged" if id in differing else agreeing) for id, digest in digests.items()]
     changed = {

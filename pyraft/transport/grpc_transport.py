@@ -28,7 +28,7 @@ from typing import Any, BinaryIO
 import grpc
 
 from .._addresses import split_address
-from .._advice import SECOND_WORKER_HINT
+from .._advice import describe_listen_error
 from ..configuration import Server
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (
@@ -169,10 +169,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
                     f"cannot listen on {bind} with these tls settings: certificate and private_key do not "
                     "match, or one of them cannot be parsed"
                 ) from error
-            raise TransportError(
-                f"cannot listen on {bind}: {reason or error}. If another process is using the port, find it "
-                f"with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address{SECOND_WORKER_HINT}"
-            ) from error
+            raise TransportError(describe_listen_error(bind, port, reason or OSError(str(error)))) from error
 
     def attach(self, raft: Any) -> None:
         if self._admin is not None:

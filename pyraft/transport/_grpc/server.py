@@ -234,8 +234,8 @@ def accepts_early_response(context: grpc.ServicerContext) -> bool:
     return any(tuple(item) == ACCEPTS_EARLY_RESPONSE for item in context.invocation_metadata())
 
 
-def bind_error(host: str, port: int) -> str | None:
-    """Try to bind the address, and return the operating system's error message, or None on success."""
+def bind_error(host: str, port: int) -> OSError | None:
+    """Try to bind the address, and return the operating system's error, or None on success."""
     try:
         for family, kind, protocol, _, address in socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -244,5 +244,5 @@ def bind_error(host: str, port: int) -> str | None:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 probe.bind(address)
     except OSError as error:
-        return error.strerror or str(error)
+        return error
     return None

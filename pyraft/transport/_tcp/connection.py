@@ -27,7 +27,7 @@ from typing import Any
 from weakref import WeakSet
 
 from ..._addresses import split_address
-from ..._advice import SECOND_WORKER_HINT
+from ..._advice import describe_listen_error
 from ...errors import ConfigError, TransportError
 from ...runtime.resolver import Resolver, socket_address
 from ...runtime.threads import Runtime
@@ -423,11 +423,7 @@ def listen(host: str, port: int) -> socket.socket:
             sock.close()
             raise
     except OSError as error:
-        raise TransportError(
-            f"cannot listen on {bind}: {error.strerror or error}. If another process is using the port, "
-            f"find it with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
-            + (SECOND_WORKER_HINT if error.errno == errno.EADDRINUSE else "")
-        ) from error
+        raise TransportError(describe_listen_error(bind, port, error)) from error
     return sock
 
 

@@ -178,7 +178,11 @@ def test_a_digest_that_raises_or_blocks_leaves_its_member_unchecked(position, ho
 
         result = verify(servers[0])
 
-        reason = "failed with SystemExit('no')" if trouble == "raises" else "did not finish in time"
+        reason = (
+            "failed with SystemExit('no')"
+            if trouble == "raises"
+            else "did not finish in time; retry with a longer timeout"
+        )
         assert (result.outcome, result.unchecked) == ("equal", {odd.id: f"its digest() {reason}"})
         setattr(odd.fsm, hook, lambda: None)
         cluster.run(10)
@@ -204,6 +208,16 @@ def test_a_marker_is_not_hashed_again_after_a_restart():
         cluster.restart(follower)
         cluster.run_until(lambda: follower.raft is not None and follower.raft.applied_index >= index)
         assert follower.fsm.captures == 0
+
+
+def test_a_member_that_is_behind_is_unchecked_with_advice_on_the_timeout():
+    with start(config=Config(heartbeat_timeout=2, election_timeout=2)) as cluster:
+        leader, behind, _ = roles(cluster)
+        behind.raft._node.context.reserve_rpc_bytes = lambda *sizes: False
+
+        reason = leader.raft.verify_state(1).result(2).unchecked[behind.id]
+
+        assert reason.startswith("it is behind") and reason.endswith("retry with a longer timeout")
 
 
 def test_a_member_that_skips_the_marker_by_a_snapshot_is_unchecked():

@@ -13,11 +13,15 @@ import pytest
 
 import pyraft
 from pyraft._advice import ADVICE, shell_word, to_cli_advice
+from pyraft.cli.members import _print_verification
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.rules.bootstrap import PeerInfo, describe_mismatch, describe_non_member, describe_wait
 from pyraft.core.rules.membership import Change, MembershipChange
 from pyraft.core.state.problems import describe_peer_error, outgrown_warnings, startup_warnings
+from pyraft.core.verification import _reason
 from pyraft.errors import TransportError
+from pyraft.server.server import _listen
+from pyraft.transport import GrpcTransport, TcpTransport
 from pyraft.transport._tcp.connection import listen
 from tests.support.nodes import server
 
@@ -134,6 +138,7 @@ def real_messages():
         str(MembershipChange(Change.DEMOTE_VOTER, "n1")),
         str(MembershipChange(Change.ADD_NONVOTER, "n1", "a:1")),
         port_in_use_message(),
+        _reason(TimeoutError()),
     ]
 
 
@@ -152,3 +157,28 @@ def test_every_entry_matches_a_real_message(index):
 
 def test_an_id_that_looks_like_a_call_is_not_translated():
     assert to_cli_advice("remove_server('recover_cluster')") == "`pyraft members remove recover_cluster`"
+
+
+@pytest.mark.parametrize("port", ["client", "tcp", "grpc"])
+def test_only_a_port_in_use_is_blamed_on_another_process(port):
+    def failure(host, number):
+        address = f"{host}:{number}"
+        with pytest.raises(TransportError) as raised:
+            if port == "client":
+                _listen(host, number, address).close()
+            else:
+                (TcpTransport if port == "tcp" else GrpcTransport)(address).close()
+        return str(raised.value)
+
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert "another process" in failure(*taken.getsockname())
+    absent = failure("192.0.2.1", 0)  # RFC 5737 reserves it for documentation.
+    assert "No interface of this machine" in absent and "process" not in absent
+
+
+def test_a_member_that_lacked_time_to_verify_names_the_option(capsys):
+    unchecked = {"n1": _reason(TimeoutError())}
+    _print_verification(
+        {"outcome": "inconclusive", "digests": {}, "unchecked": unchecked, "divergence": None}
+    )
+    assert "--timeout" in capsys.readouterr().out
