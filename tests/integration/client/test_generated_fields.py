@@ -1,0 +1,111 @@
+"""``Client.call_once`` with pydantic models that generate an ID or a time."""
+
+from datetime import UTC, datetime
+from uuid import UUID, uuid4
+
+import pytest
+
+from pyraft import Client, KeyReusedError, Replicated, command
+from pyraft.server import Server
+from pyraft.store.calls import decode_call, encode_once, pack_typed
+from tests.support.clusters import WAIT_TIMEOUT, config
+from tests.support.ports import free_addresses
+
+pydantic = pytest.importorskip("pydantic")
+Field = pydantic.Field
+
+KEY = UUID(int=1)
+
+
+def new_labels():
+    return ["new", KEY.hex]
+
+
+class Audit(pydantic.BaseModel):
+    at: datetime = Field(default_factory=lambda: datetime.now(UTC))
+    note: str = ""
+
+
+class Line(pydantic.BaseModel):
+    item: str
+    count: int = 1
+    tags: list[str] = Field(default_factory=list)
+    labels: list[str] = Field(default_factory=new_labels)
+
+
+class Order(Line):
+    id: UUID = Field(default_factory=uuid4)
+    token: str = Field(default_factory=lambda: uuid4().hex)
+    audit: Audit = Field(default_factory=Audit)
+
+
+class Shop(Replicated, types=[Audit, Line, Order]):
+    count = 0
+
+    @command
+    def place(self, order):
+        self.count += 1
+        return self.count
+
+
+def record(value):
+    return decode_call(encode_once("ann", KEY, Shop.place, value)).key
+
+
+def resent_order():
+    """Return the same generated values each time, as a task that was stored with its model has."""
+    order = Order(item="tea")
+    order.__dict__.update(id=KEY, token="t")
+    order.audit.__dict__.update(at=datetime(2027, 1, 1, tzinfo=UTC))
+    return order
+
+
+def test_generated_fields_do_not_count_at_any_depth():
+    assert record(Order(item="tea")) == record(Order.model_validate_json('{"item": "tea"}'))
+    assert len({record({"a": [(Order(item="tea", audit={"note": "n"}),)]}) for _ in "12"}) == 1
+
+
+def test_fields_that_were_given_assigned_or_changed_in_place_count():
+    orders = [Order(item="tea") for _ in range(6)]
+    orders[0].id = KEY
+    orders[1].tags.append("gift")
+    orders[2].labels.append("gift")
+    orders[3].audit.note = "gift"
+    orders[4].audit.at = datetime(2027, 1, 1, tzinfo=UTC)
+    orders += (
+        Order(item="jam"),
+        Order(item="tea", id=uuid4()),
+        Order(item="tea").model_copy(update={"token": "t"}),
+    )
+    assert len(set(map(record, orders))) == len(orders)
+
+
+def test_stored_hashes():
+    """Clusters have stored these, so they must never change."""
+    changed = Line(item="tea")
+    changed.tags.append("gift")
+    given = Order(item="tea", id=KEY, token="t", audit={"at": "2027-01-01T00:00:00Z"})
+    assert [record(value)[15:].hex() for value in (Line(item="tea"), changed, given, Order(item="tea"))] == [
+        "b6dd4292285fed392e430b064910a1",
+        "260907e4ba0dd8ab615f5f58ecab39",
+        "45166792bdae2dacc5b4aa20815b42",
+        "5eed3afce23bc62af9977457f45e07",
+    ]
+
+
+def test_retry_gets_the_first_result_also_if_an_older_client_has_hashed_the_generated_fields(tmp_path):
+    older = decode_call(encode_once("ann", KEY, Shop.place, resent_order()))._replace(
+        key=bytes.fromhex("89080ab1d6805d2d26a0086e8493af45166792bdae2dacc5b4aa20815b42")
+    )
+    peer, port = free_addresses(2)
+    options = {"bootstrap": {"a": peer}, "config": config(0.05), "fsm": Shop()}
+    with (
+        Server(tmp_path, id="a", address=peer, clients=port, **options),
+        Client(port, timeout=WAIT_TIMEOUT) as client,
+    ):
+        assert client.apply(pack_typed(older)).exception() is None
+        assert client.call_once("ann", KEY, Shop.place, resent_order()).result() == 1
+        assert [client.call_once("bob", KEY, Shop.place, Order(item="tea")).result() for _ in "12"] == [2, 2]
+        for caller in "ann", "bob":
+            with pytest.raises(KeyReusedError):
+                client.call_once(caller, KEY, Shop.place, Order(item="jam")).result()
