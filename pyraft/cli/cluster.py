@@ -31,6 +31,7 @@ from ..client.http.retry import (
     is_from_server,
     is_retryable,
     path_advice,
+    without_retry_advice,
 )
 from ..client.http.transport import (
     CONNECT_SECONDS,
@@ -224,7 +225,7 @@ class ClusterClient:
         except ExitError as error:
             # A rejection of the last attempt says nothing about an earlier one whose response was lost.
             if may_be_applied:
-                raise ExitError(UNKNOWN, f"{error}{_MAY_BE_APPLIED}") from error
+                raise ExitError(UNKNOWN, without_retry_advice(str(error)) + _MAY_BE_APPLIED) from error
             raise
 
     def try_once(self, method: str, path: str) -> None:

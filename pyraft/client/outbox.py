@@ -22,9 +22,11 @@ from ..errors import (
     UnsupportedProtocolError,
 )
 from ..store import commands
+from ..store.calls import ONCE_PREFIX
 from ..store.versions import QUEUE_OPTIONS
 from .futures import run_safely
 from .http.codec import decode_result
+from .http.retry import without_retry_advice
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
@@ -41,6 +43,7 @@ _EXPIRY_DELAY_PER_COMMAND = 2e-6
 """Seconds between two scans for expired commands, per pending command, so that scans leave time for sending."""
 _NOOP = commands.write()
 NO_STORE = "the cluster runs a custom state machine without keys, locks or queues; use call() or apply()"
+READ_PROVES_NOTHING = "A read that does not find the command does not make a retry safe"
 
 DoneCallback = Callable[[Any, BaseException | None], None]
 
@@ -436,10 +439,15 @@ def _outcome_unknown(command: Command, reason: str) -> OutcomeUnknownError:
             "the request did not complete in time. It is safe to retry, because a late grant is released "
             f"automatically. {reason}"
         )
-    return OutcomeUnknownError(
-        "the command did not complete in time, and may have been applied or may still be. Read the state "
-        f"before retrying. {reason}"
+    sentences = (
+        "the command did not complete in time, and may have been applied or may still be",
+        without_retry_advice(reason),
+        READ_PROVES_NOTHING,
+        "Repeat the call with the same key"
+        if command.data.startswith(ONCE_PREFIX)
+        else "Retry it only if a repetition is harmless",
     )
+    return OutcomeUnknownError(". ".join(filter(None, sentences)))
 
 
 def _not_applied(reason: str) -> NotAppliedError:

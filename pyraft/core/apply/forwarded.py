@@ -28,7 +28,7 @@ _MAX_EARLY_OUTCOMES = 100_000
 """Bounds the memory of a server that receives entries but no responses, while others submit equal commands."""
 _UNKNOWN = (
     "the command may have been applied: this server lost the leader's response, or received a snapshot from a later "
-    "leader in place of the entry. Read the state before retrying"
+    "leader in place of the entry. Retry it only if a repetition is harmless"
 )
 _UNAVAILABLE = (
     "the command was applied, but its result is unavailable, because this server received a snapshot in place of "

@@ -69,7 +69,7 @@ def test_timed_out_acquire_is_reported_as_safe_to_retry():
             while "nothing was changed" in text:  # the previous request is still in flight
                 text = str(wait().exception(WAIT_TIMEOUT))
             assert "safe to retry" in text
-            assert "Read the state" not in text
+            assert "only if" not in text
 
 
 def test_new_session_is_not_opened_until_the_previous_one_is_closed():
