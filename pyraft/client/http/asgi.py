@@ -23,13 +23,19 @@ class AsgiTransport(HttpTransport):
         An application is tied to one event loop, so ``new_app`` must return a new one on each call.
         """
         self._app = new_app()
-        with without_loop_announcement():
-            self._loop = asyncio.new_event_loop()
+        self._created_loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[Any] | None = None
         self._is_closed = False
         # The thread that pops this item owns the loop. A lock could deadlock, because the garbage collector
         # may call ``close`` at any point.
         self._loop_token = [True]
+
+    @property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        if self._created_loop is None:  # gevent's selector works only on the thread that has created it.
+            with without_loop_announcement():
+                self._created_loop = asyncio.new_event_loop()
+        return self._created_loop
 
     def request(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         with self._using_loop():
@@ -88,11 +94,12 @@ class AsgiTransport(HttpTransport):
         """Close the loop to free its file descriptors. If the loop is in use, its owner closes it on release."""
         with suppress(IndexError):
             self._loop_token.pop()
-            self._loop.close()
+            if self._created_loop is not None:
+                self._created_loop.close()
 
     def __del__(self) -> None:
-        if not self._loop.is_running():
-            self._loop.close()
+        if self._created_loop is not None and not self._created_loop.is_running():
+            self._created_loop.close()
 
     def _run(self, work: Callable[[], Awaitable[Any]], seconds: float) -> Any:
         async def limited() -> Any:

@@ -22,6 +22,7 @@ PATCHED_SOCKETS = """
 from gevent import monkey
 monkey.patch_all(thread=False, queue=False)
 import http.client, sys, threading
+from pyraft import Configuration
 from pyraft.server import Server
 
 def ask():
@@ -33,6 +34,10 @@ with Server(sys.argv[1], id="n1", address="127.0.0.1:0", clients="127.0.0.1:0") 
     caller = threading.Thread(target=ask)
     caller.start()
     caller.join()  # The hub of this thread does not run meanwhile.
+    server.raft.bootstrap_cluster(Configuration.of_voters({"n1": server.raft.status().address})).result()
+    with server.client(timeout=float(sys.argv[2])) as client:
+        client.put("key", b"1").result()
+        print(client.get("key").result().value)
 """
 
 
@@ -40,7 +45,7 @@ def test_server_responds_if_gevent_has_patched_only_sockets(tmp_path):
     pytest.importorskip("gevent")
     arguments = [sys.executable, "-c", PATCHED_SOCKETS, tmp_path, str(WAIT_TIMEOUT)]
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=4 * WAIT_TIMEOUT)
-    assert done.stdout == "200\n", done.stderr
+    assert done.stdout == "200\nb'1'\n", done.stderr
 
 
 @pytest.fixture
