@@ -15,15 +15,12 @@ def when_all_done(futures: Sequence[RaftFuture[Any]], callback: Callable[[], obj
 
     The last future is checked first, because it nearly always finishes last.
     """
-
-    def check(_: Any = None) -> None:
-        for future in reversed(futures):
-            if not future.done():
-                future.add_done_callback(check)
-                return
-        callback()
-
-    check()
+    # A closure that referred to itself would keep the results alive until the next garbage collection.
+    for future in reversed(futures):
+        if not future.done():
+            future.add_done_callback(lambda _: when_all_done(futures, callback))
+            return
+    callback()
 
 
 def chain(

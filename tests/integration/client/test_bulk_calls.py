@@ -1,13 +1,16 @@
 """How many of a client's pipelined commands enter the log together, if their results are large."""
 
+import gc
+import weakref
 from collections import Counter
 from contextlib import contextmanager
 
 import pytest
 
-from pyraft import Configuration
+from pyraft import Configuration, RaftFuture
 from pyraft.client import session
 from pyraft.server import Server
+from pyraft.server.gateway.futures import when_all_done
 from pyraft.store.extensions import read_extension
 from pyraft.store.versions import UNSIZED_RESULTS
 from tests.support.clusters import WAIT_TIMEOUT
@@ -73,3 +76,16 @@ def test_leader_appends_only_the_commands_whose_results_should_fit_in_a_response
         futures = send_in_bulk(client, b"long40000", 200)
     assert [len(future.result()) for future in futures] == [40_000] * 200
     assert (max(state.sizes.values()), len(state.entries)) == (26, 200)
+
+
+def test_results_of_a_batch_are_freed_without_the_garbage_collector():
+    future, completions = RaftFuture(), []
+    when_all_done([future], lambda: completions.append(True))
+    reference = weakref.ref(future)
+    gc.disable()
+    try:
+        future.try_set_result(b"large")
+        del future
+        assert (completions, reference()) == ([True], None)
+    finally:
+        gc.enable()
