@@ -229,7 +229,7 @@ class ClientSession:
             self._abandon(
                 OutcomeUnknownError(
                     "an earlier command timed out, so the outcome of this one is unknown too; it may have "
-                    "been applied"
+                    "been applied. Retry it only if a repetition is harmless, or with the same key of call_once"
                 )
             )
         if self._abandoned:
