@@ -9,6 +9,7 @@ import pytest
 
 from pyraft import Configuration, RaftFuture
 from pyraft.client import session
+from pyraft.runtime import ThreadRuntime
 from pyraft.server import Server
 from pyraft.server.gateway.futures import when_all_done
 from pyraft.store.extensions import read_extension
@@ -79,7 +80,7 @@ def test_leader_appends_only_the_commands_whose_results_should_fit_in_a_response
 
 
 def test_results_of_a_batch_are_freed_without_the_garbage_collector():
-    future, completions = RaftFuture(), []
+    future, completions = RaftFuture(ThreadRuntime()), []
     when_all_done([future], lambda: completions.append(True))
     reference = weakref.ref(future)
     gc.disable()
