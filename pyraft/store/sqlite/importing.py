@@ -25,6 +25,7 @@ from ..sessions import Sessions
 from .bookkeeping import record_version, recorded_version
 from .database import CHUNK_BYTES
 from .fsm import _MAGIC, SqliteFSM
+from .keys import has_keys
 from .reader import read_only_uri
 from .writer import METADATA
 
@@ -74,12 +75,19 @@ def open_database(
             "cannot import an SQLite database in WAL mode from a stream, which lacks the rows in its -wal "
             "file. Nothing was changed. Pass its path to pyraft restore or Raft.restore"
         )
-    elif path is not None or needs_version:
+    else:
+        with suppress(sqlite3.Error):  # An import may be the repair of a state that cannot be read.
+            if not has_meta and has_keys(inner.reader()):
+                warn(
+                    "the import drops the keys of call_once, unless the file is a copy of a member's database that "
+                    "has them. A request that is repeated after the import runs again"
+                )
+        if path is None and not needs_version:
+            yield source
+            return
         prepare = partial(_settle_version, versions, class_version, warn)
         with copy_database(path or source, directory, check, prepare) as copy:
             yield copy
-    else:
-        yield source
 
 
 def _settle_version(

@@ -94,7 +94,8 @@ class Reader(sqlite3.Connection):
                 if self._pin is pin:
                     self.interrupt()
 
-        pin = self._pin = sqlite3.Cursor(self).execute("SELECT 1 FROM sqlite_master")
+        # Only cursor() makes the connection forget its finished cursors, and the query may not call it.
+        pin = self._pin = super().cursor().execute("SELECT 1 FROM sqlite_master")
         try:
             if abandoned is not None:
                 abandoned.add_done_callback(interrupt)
