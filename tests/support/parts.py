@@ -41,6 +41,7 @@ QUICK = (
     "tests/integration/server/test_log_age.py",
     "tests/integration/server/test_plain_queries.py",
     "tests/integration/server/test_sqlite_commands.py",
+    "tests/integration/server/test_sqlite_keys.py",
     "tests/integration/server/test_stop_snapshot.py::test_leader_with_other_voters_abandons_a_restore_and_starts_again",
     "tests/integration/server/test_stop_snapshot.py::test_sole_voter_finishes_a_restore_before_it_stops",
     "tests/integration/server/test_stop_snapshot.py::test_stop_ends_the_scan_of_a_long_log",
