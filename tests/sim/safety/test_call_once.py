@@ -2,9 +2,14 @@
 
 The class lists every run in its state, and each outcome is checked against that list instead of the key table.
 Each start of a member draws the length of its error texts, so members displace different answers.
+
+A ``SqliteFSM`` undoes a command that raises, so its list of runs is a ``Witness`` outside the members.
 """
 
+import sqlite3
+from bisect import bisect_right
 from collections import Counter, defaultdict
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from random import Random
@@ -12,16 +17,17 @@ from typing import NamedTuple
 
 import pytest
 
-from pyraft import Config, KeyReusedError, Replicated, command
-from pyraft.store import Sessions
+from pyraft import Config, KeyReusedError, Replicated, command, command_context
+from pyraft.store import Sessions, SqliteFSM
 from pyraft.store.codec import unpack
 from pyraft.store.dispatch import class_versions
 from pyraft.store.domain import key_table
 from pyraft.store.domain.machine import holder_of
+from pyraft.store.sqlite import keys
 from pyraft.testing.checkers.futures import ApiCallKind
 from pyraft.testing.faults.restore import restore
 from pyraft.testing.harness.calls import call_api
-from pyraft.testing.harness.on_disk import restored_copy
+from pyraft.testing.harness.on_disk import comparable_state, restored_copy
 from pyraft.testing.service.actors import EXPECTED_ERRORS, Actor
 from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.service.faults import BadClientLinks
@@ -89,6 +95,57 @@ def journal_class(version, text_length=1):
     return Journal if version == 1 else JournalV2
 
 
+class Witness:
+    """The runs of a ``SqliteFSM``. An entry counts as a run as soon as any member runs its command."""
+
+    def __init__(self):
+        self.runs, self.indexes, self._positions = [], [], {}
+
+    def position_of(self, index, run):
+        if index not in self._positions:
+            assert index > max(self._positions, default=0), f"only some members ran entry {index}"
+            self._positions[index] = len(self.runs)
+            self.runs.append(run)
+            self.indexes.append(index)
+        return self._positions[index]
+
+    def until(self, index):
+        return self.runs[: bisect_right(self.indexes, index)]
+
+    def forget_after(self, index):
+        kept = len(self.until(index))
+        del self.runs[kept:], self.indexes[kept:]
+
+
+@cache
+def sqlite_journal_class(version, text_length=1):
+    """Like ``journal_class``, but its table has only the runs that returned."""
+
+    class Journal(SqliteFSM, types=[DeclinedError]):
+        schema = (
+            "CREATE TABLE runs (position INTEGER PRIMARY KEY, caller, key, size); CREATE TABLE migration (at)"
+        )
+
+        @command
+        def run(self, caller: str, key: str, size: int) -> list:
+            position = SqliteJournalCluster.witness.position_of(command_context().index, [caller, key, size])
+            self.db.execute("INSERT INTO runs VALUES (?, ?, ?, ?)", (position, caller, key, size))
+            if size:
+                return [position, "r" * size]
+            if position % 2:
+                with suppress(sqlite3.IntegrityError):  # SQLite discards the earlier keys of the batch too.
+                    self.db.execute("INSERT OR ROLLBACK INTO runs (position) VALUES (?)", (position,))
+            error = DeclinedError("e" * text_length)
+            error.number = position
+            raise error
+
+    class JournalV2(Journal, version=2, previous=Journal, compatible_with=1):
+        def migrate(self, old):
+            self.db.execute("INSERT INTO migration VALUES (?)", (command_context().index,))
+
+    return Journal if version == 1 else JournalV2
+
+
 def journal_of(server):
     """Return the object that holds the state, which has the older class until the migration."""
     return holder_of(server.fsm.fsm)
@@ -115,7 +172,7 @@ class Visitor(Actor):
             self.send(cluster.draw_request(rng), rng.randint(1, cluster.version))
 
     def send(self, request, version):
-        cluster, method = self._cluster, journal_class(version).run
+        cluster, method = self._cluster, self._cluster.journal_class(version).run
         started = cluster.most_runs
         cluster.pending += 1
         try:
@@ -142,6 +199,7 @@ class JournalCluster(ServiceCluster):
 
     _has_mixed_code = True
     _roles = (Visitor,)
+    journal_class = staticmethod(journal_class)
 
     def __init__(self, seed):
         self.rng = Random(seed)
@@ -154,19 +212,28 @@ class JournalCluster(ServiceCluster):
 
     def _new_fsm(self, server):
         length = TEXT_LENGTHS[(int(server.id[1:]) + server.incarnation) % len(TEXT_LENGTHS)]
-        return Sessions(journal_class(self._versions.get(server.id, 1), length)())
+        return Sessions(self.journal_class(self._versions.get(server.id, 1), length)())
 
     def written_anew(self, state):
         with restored_copy(Sessions(journal_class(2)()), state) as copy:
             return repr(holder_of(copy.fsm).runs).encode()
 
+    def runs_of(self, server):
+        return journal_of(server).runs
+
+    def runs_before_migration(self, server):
+        return journal_of(server).migrated_at
+
     def _applied(self, server, log, result):
         self._check_applied(server, log, result)
-        self.most_runs = max(self.most_runs, len(journal_of(server).runs))
+        self.most_runs = max(self.most_runs, self._count_runs(server))
         if isinstance(result, bytes) and key_table.REPEAT.encode() in result:
             match unpack(result):
                 case [1, key_table.REPEAT, _, [_, answer, _, _]]:
                     self._has_answer[log.index].add(answer is not None)
+
+    def _count_runs(self, server):
+        return len(self.runs_of(server))
 
     def draw_request(self, rng):
         """Return a new request, or one whose key is remembered or was recently forgotten."""
@@ -194,13 +261,13 @@ class JournalCluster(ServiceCluster):
         while len(self.calls) == answered:
             task = self.scheduler.spawn("send", lambda: visitor.send(request, 1), visitor.runtime.group)
             self.run_until(lambda task=task: task.ended)
-        return [*request] in journal_of(self.leader()).runs[count:]
+        return [*request] in self.runs_of(self.leader())[count:]
 
     def take_snapshot(self, server):
         """Return the newest snapshot of ``server``, after it has taken one."""
         self.serve(1)
         call_api(self, server, ApiCallKind.SNAPSHOT, lambda raft: raft.snapshot(), 5.0)
-        return max(server.disk.snapshots, key=lambda stored: stored.sort_key).data
+        return max(server.disk.snapshots, key=lambda stored: stored.sort_key)
 
     def catch_up(self):
         """Run until every member has applied what is now committed."""
@@ -215,13 +282,16 @@ class JournalCluster(ServiceCluster):
         self.serve()
         applied = victims[0].raft.applied_index
         for server in victims:
-            self.crash(server, power_loss=self.rng.random() < 0.5)
+            self.crash(server, power_loss=self.loses_power())
         self.run(self.rng.uniform(0, 0.5))
         self.revive_all()
         self.catch_up()
         seen = self.checker.seen(victims[0].id)
         self.reached["start from a snapshot"] += seen.restores
         self.reached["replay after a crash"] += any(index <= applied for index in seen.results)
+
+    def loses_power(self):
+        return self.rng.random() < 0.5
 
     def wipe_one(self):
         """Replace the disk of a member after the others have compacted their logs."""
@@ -246,10 +316,8 @@ class JournalCluster(ServiceCluster):
         self.version = 2
         self.wait_for_migration()
         self.pause()
-        journal = journal_of(self.leader())
-        self.reached["repeat across the migration"] += not self.runs_again(
-            journal.runs[journal.migrated_at - 1]
-        )
+        last = self.runs_of(self.leader())[self.runs_before_migration(self.leader()) - 1]
+        self.reached["repeat across the migration"] += not self.runs_again(last)
         self.is_paused = False
 
     def wait_for_migration(self):
@@ -259,9 +327,9 @@ class JournalCluster(ServiceCluster):
     def restore_backup(self, backup):
         """Restore ``backup`` on all members, and return its number of runs. The clients must be paused."""
         self.run_until(self.checker.can_lose_disk)
-        assert restore(self, self.leader(), backup, as_backup=True).error is None
+        assert restore(self, self.leader(), backup.data, as_backup=True).error is None
         self.catch_up()
-        self.calls, self.most_runs = [], len(journal_of(self.leader()).runs)
+        self.calls, self.most_runs = [], self._count_runs(self.leader())
         return self.most_runs
 
     def verify(self):
@@ -275,21 +343,60 @@ class JournalCluster(ServiceCluster):
         self.verify()
         members = self.servers.values()
         self.run_until(lambda: len({server.raft.applied_index for server in members}) == 1)
-        first = journal_of(self.leader())
+        runs, migrated_at = self.runs_of(self.leader()), self.runs_before_migration(self.leader())
         for server in members:
-            journal, status = journal_of(server), server.raft.status()
+            status = server.raft.status()
             assert (server.raft.failure, status.divergences, status.changed_replay) == (None, (), None)
-            assert (journal.runs, journal.migrated_at) == (first.runs, first.migrated_at)
+            assert (self.runs_of(server), self.runs_before_migration(server)) == (runs, migrated_at)
             assert server.fsm.fsm.digest()() == self.leader().fsm.fsm.digest()()
         is_split = [len(kinds) > 1 for kinds in self._has_answer.values()]
         self.reached["answer displaced on only some members"] = sum(is_split)
-        return [Request(*run) for run in first.runs]
+        return [Request(*run) for run in runs]
 
     def crash(self, server, power_loss=False):
         """Assert that the member has neither failed nor reported a changed replay, and then kill it."""
         if (raft := self._server(server).raft) is not None:
             assert (raft.failure, raft.status().changed_replay) == (None, None)
         super().crash(server, power_loss)
+
+
+class SqliteJournalCluster(JournalCluster):
+    """The same members with their journal in SQLite."""
+
+    journal_class = staticmethod(sqlite_journal_class)
+    witness = None
+
+    def __init__(self, seed):
+        SqliteJournalCluster.witness = Witness()
+        super().__init__(seed)
+
+    def written_anew(self, state):
+        with restored_copy(Sessions(sqlite_journal_class(2)()), state) as copy:
+            return comparable_state(copy.fsm)
+
+    def runs_of(self, server):
+        """Return the runs that the member has applied, after comparing them with its table."""
+        rows = server.fsm.fsm.db.run("SELECT * FROM runs")
+        runs = self.witness.until(server.raft.applied_index)
+        assert rows == [(position, *run) for position, run in enumerate(runs) if run[2]]
+        return runs
+
+    def runs_before_migration(self, server):
+        [(index,)] = server.fsm.fsm.db.run("SELECT at FROM migration")
+        return len(self.witness.until(index - 1))
+
+    def _count_runs(self, server):
+        return len(self.witness.runs)
+
+    def loses_power(self):
+        """A crash alone keeps every commit of the database, and causes no replay."""
+        return not self.reached["replay after a crash"] or super().loses_power()
+
+    def restore_backup(self, backup):
+        super().restore_backup(backup)
+        self.witness.forget_after(backup.meta.index)
+        self.most_runs = len(self.witness.runs)
+        return self.most_runs
 
 
 def remembered_run(runs, count, request):
@@ -336,9 +443,9 @@ def check_history(cluster):
     return runs
 
 
-def simulate(seed):
+def simulate(kind, seed):
     """Run the scenario of ``seed``, and return how often each situation occurred."""
-    with JournalCluster(seed) as cluster:
+    with kind(seed) as cluster:
         for _ in range(3):
             cluster.client(rate=20)
         cluster.serve(30)
@@ -370,4 +477,15 @@ def test_no_key_runs_twice_within_the_limit_and_members_agree(seed, monkeypatch)
     monkeypatch.setattr(key_table, "MAX_KEYS", MAX_KEYS)
     monkeypatch.setattr(key_table, "MAX_TOTAL_BYTES", MAX_TOTAL_BYTES)
 
-    assert SITUATIONS - simulate(seed).keys() == set()
+    assert SITUATIONS - simulate(JournalCluster, seed).keys() == set()
+
+
+@pytest.mark.version_dependent
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+def test_no_key_of_a_sqlite_fsm_runs_twice_within_the_limit_and_members_agree(seed, monkeypatch):
+    monkeypatch.setattr(keys, "MAX_KEYS", MAX_KEYS)
+    monkeypatch.setattr(key_table, "MAX_TOTAL_BYTES", MAX_TOTAL_BYTES)
+
+    assert SITUATIONS - simulate(SqliteJournalCluster, seed).keys() == {
+        "start from a snapshot"
+    }  # It has a database.
