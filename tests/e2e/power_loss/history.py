@@ -1,6 +1,6 @@
 """What the client has observed, and whether a member's state agrees with it.
 
-Each write has a unique number and is sent once. A state is a list of rows: the position that the state machine
+Each write has a unique number and must run only once. A state is a list of rows: the position that the state machine
 gave to a write, the write's number, and whether its payload is intact.
 """
 

@@ -7,12 +7,15 @@ import logging
 import threading
 import traceback
 from contextlib import ExitStack, closing, suppress
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
+from unittest.mock import patch
 
 import msgpack
 from sqlite_log_store import SqliteLogStore
 
+import pyraft
 from pyraft import FSM, Config, Raft, RaftError, command, query
 from pyraft.server import Server
 from pyraft.store import SqliteFSM
@@ -31,6 +34,14 @@ CONFIG = Config(
     trailing_logs=8,
     shutdown_grace=300,
 )
+
+MAX_KEYS, MAX_TOTAL_BYTES = 24, 32  # A round has about 50 keys, and an answer has 3 or 4 bytes.
+HAS_KEYS = find_spec("pyraft.store.sqlite.keys") is not None
+"""Whether a ``SqliteFSM`` supports ``call_once``. ``--checkout`` may name an earlier release."""
+
+
+def has_key(number: int) -> bool:
+    return HAS_KEYS and number % 4 != 0
 
 
 class ListFSM(FSM):
@@ -57,7 +68,13 @@ class TableFSM(SqliteFSM):
 
     @query
     def rows(self) -> list[tuple[int, int, bool]]:
-        return [row(*item) for item in self.reader().execute("SELECT position, data FROM items")]
+        """Return the rows. All count as corrupted unless exactly the latest writes with keys are remembered."""
+        rows = [row(*item) for item in self.reader().execute("SELECT position, data FROM items")]
+        count = sum(has_key(number) for _, number, _ in rows)
+        records = self.reader().execute("SELECT value FROM _pyraft_metadata WHERE key GLOB '~*'")
+        serials = sorted(int.from_bytes(value[-8:]) for (value,) in records)
+        has_keys = serials == [*range(1, count + 1)][-MAX_KEYS:]
+        return [(position, number, is_intact and has_keys) for position, number, is_intact in rows]
 
 
 class Plain:
@@ -106,14 +123,32 @@ class Joining(KeyValue):
 
 
 class Sqlite(KeyValue):
+    """Most writes use ``call_once``, with limits at which a round forgets keys and answers."""
+
     def __init__(self, stack: ExitStack, path: Path, **options) -> None:
+        if HAS_KEYS:
+            stack.enter_context(patch("pyraft.store.sqlite.keys.MAX_KEYS", MAX_KEYS))
+            stack.enter_context(patch("pyraft.store.domain.key_table.MAX_TOTAL_BYTES", MAX_TOTAL_BYTES))
         super().__init__(stack, path, fsm=TableFSM(), store=True, **options)
 
     def submit(self, number: int):
+        if has_key(number):
+            return self.client.call_once(1, f"{number:016}", TableFSM.append, payload(number))
         return self.client.call(TableFSM.append, payload(number))
 
     def read(self) -> list[Row]:
-        return self.client.call(TableFSM.rows).result()
+        """Also repeat two writes. One that runs again or gets another answer is listed twice."""
+        rows = self.client.call(TableFSM.rows).result()
+        # A write that timed out may still be applied, so the oldest keys could be forgotten at any moment.
+        recent = [each for each in rows if has_key(each[1])][-MAX_KEYS // 2 :]
+        for position, number, is_intact in recent[:1] + recent[-1:]:
+            try:
+                answer = self.submit(number).result()
+            except pyraft.KeyReusedError:  # Only the older write may have lost its answer.
+                answer = None if number == recent[-1][1] else position
+            if answer != position:
+                rows.append((position, number, is_intact))
+        return rows
 
 
 PROGRAMS = {"store": KeyValue, "sqlite": Sqlite, "plain": Plain, "example-log": ExampleLog, "join": Joining}
