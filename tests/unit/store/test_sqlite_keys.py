@@ -307,14 +307,17 @@ def test_disk_without_room_for_the_key_stops_the_member_and_keeps_nothing(opened
     assert len(once(state, A, Bank.add, A, 500_000)) == 500_000 and tags(state) == [A]
 
 
-def test_missing_row_stops_the_member_instead_of_failing_the_command(opened, tmp_path):
+@pytest.mark.parametrize(("number", "damaged"), [(1, A), (2, B)])
+def test_missing_numbered_row_costs_only_its_answer(opened, limit, tmp_path, number, damaged):
+    limit(3, 100)
     state = opened()
-    once(state, A, Bank.add)
+    assert [once(state, key, Bank.add) for key in (A, B)] == [1, 2]
     state.commit({})
     with connect(tmp_path / "state") as db:
-        db.execute("DELETE FROM _pyraft_metadata WHERE key = 1")
-    with pytest.raises(sqlite3.DatabaseError, match="lacks the row of key 1"):
-        once(state, A, Bank.add)
+        db.execute("DELETE FROM _pyraft_metadata WHERE key = ?", (number,))
+    assert once(state, C, Bank.add) == 3
+    assert isinstance(once(state, damaged, Bank.add), KeyReusedError)
+    assert [once(state, key, Bank.add) for key in (D, C, D)] == [4, 3, 4]
 
 
 def test_discarded_restore_and_discarded_batch_leave_the_committed_keys(opened):
