@@ -36,6 +36,7 @@ PROGRAMS = (
     "promtool",
     "python",
     "zsh",
+    "sqlite3",
 )
 
 
