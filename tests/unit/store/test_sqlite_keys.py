@@ -171,6 +171,17 @@ def test_rows_limit_and_version_are_pinned(opened, limit, tmp_path):
     assert digest(state).hex() == "277284a9b38bbb91a12af10a94918501d98e0cdf4ab9f274b1c76ffe39d42e66"
 
 
+def test_forgotten_key_leaves_no_row_behind(opened, limit, tmp_path):
+    limit(2, 1000)
+    state = opened()
+    for key in A, B, C, D:
+        once(state, key, Bank.add)
+    state.commit({})
+    with connect(tmp_path / "state") as db:
+        rows = db.execute("SELECT count(*) FROM _pyraft_metadata WHERE key NOT IN ('schema', 'version')")
+        assert rows.fetchone() == (2 * 3,)
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_answers_equal_those_in_memory_through_restarts_transfers_and_lost_transactions(opened, limit, seed):
     limit(9, 2508)
