@@ -279,6 +279,7 @@ class Node:
         ):
             context.log.warning("%s", text)
         context.problems.is_joining = context.is_joining
+        context.problems.allows_new_cluster = context.config.allow_new_cluster
         context.problems.warn_if_outgrown()
         fsm_warning = problems.register_fsm(
             self._fsm, self, is_restored=context.fsm.applied.has_changed or context.fsm.disk is not None

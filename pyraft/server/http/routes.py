@@ -50,7 +50,7 @@ from .messages import (
     json_response,
 )
 from .metrics import exposition
-from .reads import read_store, require_store
+from .reads import read_store, require_cluster, require_store
 from .resources import export, queues
 from .session_routes import apply_batch, end_session, open_session, read
 from .validation import EMPTY_BODIES, check_headers, check_no_body, check_parameters
@@ -61,7 +61,7 @@ T = TypeVar("T")
 _PAGE_BYTES = 1 << 20
 _READY_SECONDS = 5.0
 _NOT_READY = "this member is not ready. Run `pyraft status` for details"
-"""The only reason that /ready gives, because it needs no token."""
+"""The usual reason that /ready gives. It has no details, because that route needs no token."""
 _ACCEPT_SECONDS = 10.0
 _MIN_VERIFY_SECONDS, _VERIFY_SECONDS = 0.1, 30.0
 _MEMBERS_SECONDS = 2.0
@@ -523,6 +523,7 @@ async def _ready(gateway: Gateway, request: Request, name: str) -> Response:
     member is known to be wrong, and failing would take the whole cluster out of service.
     """
     timeout = request.seconds("timeout", _READY_SECONDS, MAX_TIMEOUT)
+    require_cluster(gateway)
     try:
         await gateway.refresh(0.0, timeout)
     except RaftError:
