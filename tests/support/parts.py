@@ -26,6 +26,7 @@ QUICK = (
     "tests/integration/lifecycle/test_empty_paths.py",
     "tests/integration/lifecycle/test_event_loops.py",
     "tests/integration/lifecycle/test_failing_application_code.py",
+    "tests/integration/lifecycle/test_lost_cluster.py",
     "tests/integration/lifecycle/test_repeated_calls.py",
     "tests/integration/membership/test_changes.py",
     "tests/integration/membership/test_recovery_state_machines.py::test_recovered_server_that_starts_late_cannot_undo_a_write",

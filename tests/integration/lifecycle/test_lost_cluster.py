@@ -1,0 +1,185 @@
+"""``allow_new_cluster`` keeps an empty cluster closed, and ``advance`` keeps its replacement's numbers rising."""
+
+import sqlite3
+from contextlib import closing, contextmanager
+from math import inf
+
+import pytest
+
+from pyraft import (
+    CantBootstrapError,
+    Config,
+    ConfigError,
+    Configuration,
+    ConflictError,
+    NothingNewToSnapshotError,
+    Raft,
+    ReadTimeoutError,
+    SnapshotFailedError,
+    bootstrap_cluster,
+    command,
+    has_existing_state,
+)
+from pyraft.logstore import InmemStore
+from pyraft.server import Server
+from pyraft.snapshots import InmemSnapshotStore
+from pyraft.store import SqliteFSM, Store
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import send_http
+from tests.support.ports import free_addresses
+from tests.support.serve_processes import pyraft
+
+GAP = 10**9
+CLOSED = Config(allow_new_cluster=False)
+WAYS_ON = "Replace a lost cluster", "without the setting"
+
+
+def explains(text):
+    return all(part in str(text) for part in ("allow_new_cluster is false", *WAYS_ON))
+
+
+def alone(directory, address=None, **options):
+    address = address or free_addresses(1)[0]
+    return Server(
+        directory, id="n1", address=address, clients="127.0.0.1:0", bootstrap={"n1": address}, **options
+    )
+
+
+@contextmanager
+def leading(directory, **options):
+    with alone(directory, **options) as server:
+        server.raft.read_index(WAIT_TIMEOUT).result()
+        yield server
+
+
+@pytest.mark.parametrize("joins", [False, True])
+def test_empty_member_waits_and_says_why_until_it_starts_without_the_setting(tmp_path, joins):
+    address, other = free_addresses(2)
+    options = {"join": other} if joins else {}
+    with Server(tmp_path / "n2", id="n2", address=other, clients="127.0.0.1:0", standby=True):
+        with alone(tmp_path / "n1", address, config=CLOSED, **options) as server:
+            eventually(lambda: any(map(explains, server.raft.status().problems)), "the member says why")
+            assert explains(pyraft("status", servers=[server], code=1))
+            for path in "/v1/ready", "/v1/backup", "/v1/backup?max_age=inf":
+                response = send_http(server, "GET", path)
+                assert response.status == 503 and explains(response.body.decode())
+            with pytest.raises(NothingNewToSnapshotError) as caught:
+                server.raft.backup(tmp_path / "empty.backup").result(WAIT_TIMEOUT)
+            assert explains(caught.value)
+            with server.client(timeout=0.2) as client, pytest.raises(ReadTimeoutError):
+                client.get("key", max_age=inf).result()
+            assert server.raft.status().last_index == 0
+
+        with alone(tmp_path / "n1", address, **options) as server:
+            server.client(timeout=WAIT_TIMEOUT).put("key", b"1").result()
+        with alone(tmp_path / "n1", address, config=CLOSED, **options) as server:
+            assert server.client(timeout=WAIT_TIMEOUT).get("key").result().value == b"1"
+            assert send_http(server, "GET", "/v1/ready").status == 200
+            assert not any(map(explains, server.raft.status().problems))
+
+
+def test_empty_member_without_the_setting_still_serves_stale_reads(tmp_path):
+    with Server(tmp_path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0", standby=True) as server:
+        assert server.client(timeout=WAIT_TIMEOUT).get("key", max_age=inf).result() is None
+        assert not any(map(explains, server.raft.status().problems))
+
+
+def test_explicit_bootstrap_is_refused():
+    store, snapshots, members = InmemStore(), InmemSnapshotStore(), Configuration.of_voters({"n1": "n1"})
+    config = Config(local_id="n1", allow_new_cluster=False)
+    parts = store, store, snapshots, InmemTransport(InmemNetwork(), "n1")
+    with pytest.raises(CantBootstrapError, match="allow_new_cluster is false"):
+        bootstrap_cluster(config, *parts, members)
+    with Raft(config, Store(), *parts) as raft:
+        with pytest.raises(CantBootstrapError, match="allow_new_cluster is false"):
+            raft.bootstrap_cluster(members).result(WAIT_TIMEOUT)
+        assert any(map(explains, raft.status().problems))
+    assert not has_existing_state(store, store, snapshots)
+
+
+def numbers_of(client):
+    """Return a new revision, fencing token and item number."""
+    with client.lock("report") as held:
+        return client.put("page", b"edit").result(), held.token, client.queue("jobs").put(b"job").result()
+
+
+@pytest.fixture(scope="module")
+def lost(tmp_path_factory):
+    """The backup of a lost cluster, and the highest numbers that it handed out afterward."""
+    home = tmp_path_factory.mktemp("lost")
+    with leading(home / "data") as server, server.client(timeout=WAIT_TIMEOUT) as client:
+        for _ in range(10):
+            client.put("kept", b"1").result()
+        index = server.raft.backup(home / "night.backup").result(WAIT_TIMEOUT).index
+        return home / "night.backup", index, [numbers_of(client) for _ in range(10)][-1]
+
+
+@pytest.mark.parametrize("way", ["method", "command"])
+def test_replacement_continues_above_the_lost_numbers(tmp_path, lost, way, capsys):
+    backup, index, highest = lost
+    address = free_addresses(1)[0]
+    with leading(tmp_path, address=address) as server:
+        if way == "method":
+            server.raft.restore(backup, advance=GAP).result(WAIT_TIMEOUT)
+        else:
+            pyraft("restore", backup, "--advance", GAP, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
+            assert f"continue above {index + GAP}" in capsys.readouterr().err
+        assert server.raft.status().snapshot_index == index + GAP + 1
+    with (
+        leading(tmp_path, address=address, config=CLOSED) as server,
+        server.client(timeout=WAIT_TIMEOUT) as client,
+    ):
+        assert min(*numbers_of(client), next(server.raft.leaderships()).token) > index + GAP > max(highest)
+        assert client.get("kept").result().value == b"1"
+        with pytest.raises(ConflictError):
+            client.put("page", b"overwritten", expect=highest[0]).result()
+
+
+def test_restore_without_the_option_leaves_no_gap_and_the_command_mentions_it_only_for_a_new_cluster(
+    tmp_path, lost, capsys
+):
+    backup, index, _ = lost
+    with leading(tmp_path) as server:
+        pyraft("restore", backup, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
+        assert server.raft.status().snapshot_index == index + 1
+        assert "pass --advance" in capsys.readouterr().err
+        pyraft("restore", backup, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
+        assert "--advance" not in capsys.readouterr().err
+
+
+def test_bad_advance_changes_nothing(tmp_path, lost):
+    backup = lost[0]
+    with leading(tmp_path / "data") as server:
+        for advance in -1, 1.5, True, "1", None, 2**61 + 1:
+            with pytest.raises(ConfigError, match="advance must be an integer"):
+                server.raft.restore(backup, advance=advance)
+        pyraft("restore", backup, "--advance", 2**61 + 1, "--yes", servers=[server], code=2)
+        assert server.raft.status().snapshot_index == 0
+
+        pyraft("restore", backup, "--advance", 2**61, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
+        index = server.raft.backup(tmp_path / "high.backup").result(WAIT_TIMEOUT).index
+        with pytest.raises(SnapshotFailedError, match="with the advance is too large"):
+            server.raft.restore(tmp_path / "high.backup", advance=2**61).result(WAIT_TIMEOUT)
+        assert server.raft.status().snapshot_index <= index
+
+
+class Orders(SqliteFSM):
+    schema = "CREATE TABLE orders (id INTEGER PRIMARY KEY)"
+
+    @command
+    def place(self):
+        return self.db.execute("INSERT INTO orders DEFAULT VALUES").lastrowid
+
+
+def test_database_is_advanced_by_the_method_and_refused_by_the_command(tmp_path, capsys):
+    database = tmp_path / "app.db"
+    with closing(sqlite3.connect(database)) as db:
+        db.execute(Orders.schema).execute("INSERT INTO orders VALUES (7)")
+        db.commit()
+    with leading(tmp_path / "data", fsm=Orders()) as server:
+        pyraft("restore", database, "--advance", GAP, "--yes", servers=[server], code=2)
+        assert "take a backup, and restore that" in capsys.readouterr().err
+        server.raft.restore(database, advance=GAP).result(WAIT_TIMEOUT)
+        assert server.client(timeout=WAIT_TIMEOUT).call(Orders.place).result() == 8
+        assert server.raft.applied_index > GAP
