@@ -89,6 +89,7 @@ def test_unit_passes_systemd_verification(program, tmp_path):
 
 def expand_exec_start(settings):
     """Expand ExecStart as systemd does: ``${NAME}`` is one word, and ``$NAME`` is split at whitespace."""
+    settings = dict(re.findall(r"^Environment=(\w+)=(.*)", UNIT, re.MULTILINE)) | settings
     line = next(line for line in UNIT.splitlines() if line.startswith("ExecStart=")).removeprefix(
         "ExecStart="
     )
@@ -130,6 +131,32 @@ def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
             member.kill()
 
 
+def test_unit_allows_a_new_cluster_until_the_environment_file_forbids_it():
+    def overrides(settings):
+        return make_parser().parse_args(list(expand_exec_start(settings))[1:]).set
+
+    settings = parse_settings((DEPLOY / "member").read_text())
+    assert overrides(settings) == ["allow_new_cluster=true"]
+    assert overrides(settings | {"ALLOW_NEW_CLUSTER": "false"}) == ["allow_new_cluster=false"]
+    del settings["ALLOW_NEW_CLUSTER"]
+    assert overrides(settings) == ["allow_new_cluster=true"]
+
+
+def test_documented_search_of_the_journal_finds_why_a_member_did_not_start(tmp_path):
+    [pattern] = re.findall(
+        r"journalctl .*--grep '(.*)'", (PROJECT / "docs/operations/monitor.md").read_text()
+    )
+    (tmp_path / "pyraft.journal").write_bytes(b"the remains of an incomplete copy")
+    options = ["--id", "n1", "--address", free_addresses(1)[0], "--clients", "127.0.0.1:0"]
+    command = [sys.executable, "-m", "pyraft", "serve", tmp_path, *options]
+
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=WAIT_TIMEOUT)
+
+    assert done.returncode == 5 and re.search(pattern, done.stderr.splitlines()[-1])
+    levels = [level for level in ("INFO", "WARNING", "ERROR") if re.search(pattern, f"12:00:00 {level} text")]
+    assert levels == ["WARNING", "ERROR"]
+
+
 def test_commented_join_setting_is_valid():
     text = (DEPLOY / "member").read_text()
     settings = parse_settings(text.replace("\nCLUSTER=", "\n#").replace("\n#CLUSTER=", "\nCLUSTER="))
@@ -163,6 +190,20 @@ def test_docker_example_mounts_the_directory_of_the_token_file():
     (tokens,) = re.findall(r"--tokens (/\S+)", readme)
 
     assert Path(tokens).parent == Path(target)
+
+
+def test_docker_example_forbids_a_new_cluster_after_the_first_start():
+    readme = (DEPLOY / "README.md").read_text()
+    script = re.search(r"^\$ (start\(\) .*?^  })", readme, re.MULTILINE | re.DOTALL)[1]
+    script = "\n".join(
+        ['docker() { echo "$@"; }', script, *re.findall(r"^\$ (.*[ ]start\b.*)", readme, re.MULTILINE)]
+    )
+
+    output = subprocess.check_output(["sh", "-ec", script], text=True)
+
+    runs = [make_parser().parse_args(line.split()) for line in re.findall("pyraft:local (.*)", output)]
+    expected = [("n1", []), ("n2", []), ("n3", []), ("n1", ["allow_new_cluster=false"])]
+    assert [(options.id, options.set) for options in runs] == expected
 
 
 # Kubernetes
@@ -221,6 +262,37 @@ def test_pod_listens_on_loopback_for_port_forward_and_sidecars(pod, program):
     assert (options.address, options.clients) == ("0.0.0.0:7000", "0.0.0.0:7100")
     advertised = options.advertise or parse_members(options.members)[pod]
     assert advertised == f"{pod}.pyraft.default.svc.cluster.local:7000"
+
+
+def test_pod_that_may_not_found_a_cluster_stays_alive_and_is_not_ready(program, tokens, tmp_path):
+    assert pod_options("pyraft-0", program).set == ["allow_new_cluster=true"]
+    program.write_text(PROGRAM)
+    members, clients = free_ports(2)
+    script = (
+        CONTAINER["args"][0]
+        .replace("0.0.0.0:7000", f"127.0.0.1:{members}")
+        .replace("0.0.0.0:7100", f"127.0.0.1:{clients}")
+        .replace("/var/lib/pyraft", str(tmp_path))
+        .replace("/etc/pyraft/tokens", str(tokens))
+    )
+    variables = pod_environment("pyraft-0") | {
+        "ALLOW_NEW_CLUSTER": "false",
+        "MEMBERS": f"pyraft-0=127.0.0.1:{members}",
+        "PATH": f"{program.parent}{os.pathsep}{os.defpath}",
+    }
+
+    def get(path):
+        return send("127.0.0.1", clients, "GET", path)
+
+    with subprocess.Popen([*CONTAINER["command"], script], env=environment(**variables)) as pod:
+        try:
+            eventually(
+                lambda: b"allow_new_cluster" in (get("/v1/status") or b""), "the pod says why it waits"
+            )
+            assert get(CONTAINER["livenessProbe"]["httpGet"]["path"]) is not None
+            assert get(CONTAINER["readinessProbe"]["httpGet"]["path"]) is None
+        finally:
+            pod.kill()
 
 
 def test_pod_accepts_every_dns_name_of_its_services(program, tmp_path):
