@@ -17,6 +17,7 @@ from ...log import Log, LogType
 from ...snapshots.base import SnapshotMeta
 from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.server import SimServer
+from .by_index import ByIndex, last_common_index
 from .coverage import CoverageObserver
 from .election import CandidacyChecker, VoteChecker
 from .fsm import RestoreChecker
@@ -162,18 +163,13 @@ class DiskChecker:
             seen.got_snapshot = True
             self._checker.coverage_observer.reached("log replaced by a snapshot")
 
-    def _replaced(self, server: SimServer, disk: DiskLog, snapshot_log: list[Log]) -> None:
+    def _replaced(self, server: SimServer, disk: DiskLog, snapshot_log: ByIndex[Log]) -> None:
         """Check that a snapshot which replaces the log covers every committed entry in that log."""
-        logs, committed = disk.logs, self._observed.committed
-        for index in range(min(len(logs), len(committed)) - 1, 0, -1):
-            if logs[index].term == committed[index].term:
-                if index >= len(snapshot_log) or snapshot_log[index].term != logs[index].term:
-                    self._on_violation(
-                        "I4",
-                        f"{server.id} replaced committed entry {index} with a snapshot that does not cover "
-                        "it",
-                    )
-                return
+        index = last_common_index(disk.logs, self._observed.committed)
+        if index >= len(snapshot_log) or snapshot_log[index].term != disk.logs[index].term:
+            self._on_violation(
+                "I4", f"{server.id} replaced committed entry {index} with a snapshot that does not cover it"
+            )
 
     def _base_snapshot(self, server: SimServer, seen: ObservedServer) -> SnapshotMeta | None:
         """Return the durable snapshot on which the server's log is based, or the newest one during startup.

@@ -16,6 +16,7 @@ from ...log import Log
 from ...messages import RequestPreVoteRequest, RequestPreVoteResponse, RequestVoteRequest, RequestVoteResponse
 from ...raft import Raft
 from ..sim.server import SimServer
+from .by_index import ByIndex, last_common_index
 from .coverage import CoverageObserver
 from .fsm import RestoreChecker
 from .membership import MembershipChecker
@@ -113,7 +114,7 @@ class ElectionChecker:
             )
         last = len(self._observed.committed) - 1
         while last and self._observed.committed_in[last] >= term:
-            last -= 1
+            last = self._observed.committed_in.before(last)
         if not seen.holds(last, self._observed.committed[last].term):
             self._on_violation("I4", f"{server.id} was elected in term {term} without committed entry {last}")
         seen.last_led_term = term
@@ -177,14 +178,14 @@ class ElectionChecker:
                 f"{server.id} committed entry {commit} in term {term}, but {latest.leader}, the leader of "
                 f"term {latest.term}, does not have it",
             )
-        for index in range(len(self._observed.committed), commit + 1):
-            self.record_committed(server.id, seen.logs[index], term)
+        for log in seen.logs[len(self._observed.committed) : commit + 1]:
+            self.record_committed(server.id, log, term)
         self._checker.coverage_observer.committed(holders, len(voters))
 
     def record_committed(self, leader: str, log: Log, term: int) -> None:
-        self._observed.committed.append(log)
-        self._observed.committed_in.append(term)
-        self._observed.committed_at.append(self._cluster.now)
+        self._observed.committed.put(log.index, log)
+        self._observed.committed_in.put(log.index, term)
+        self._observed.committed_at.put(log.index, self._cluster.now)
         self._observed.command_indexes[log.data] = log.index
         self._checker.membership.committed(leader, log)
         if log.data in self._observed.rejected:
@@ -205,7 +206,9 @@ class VoteChecker:
         """Record the term that a disaster recovery assigns to the surviving server before it campaigns."""
         self._first_candidates.setdefault(hard_state.term, server)
 
-    def saved(self, server: str, seen: ObservedServer, hard_state: HardState, committed: list[Log]) -> None:
+    def saved(
+        self, server: str, seen: ObservedServer, hard_state: HardState, committed: ByIndex[Log]
+    ) -> None:
         """Check a hard state that is about to replace the server's durable one.
 
         A term starts with a candidate's vote for itself, which is durable before any other server learns of
@@ -240,7 +243,7 @@ class VoteChecker:
                 f"{hard_state.catch_up}",
             )
 
-    def _check_caught_up(self, server: str, seen: ObservedServer, committed: list[Log]) -> None:
+    def _check_caught_up(self, server: str, seen: ObservedServer, committed: ByIndex[Log]) -> None:
         last = _last_lost_commit(seen, committed)
         if last > 0 and (last >= len(seen.logs) or seen.logs[last].term != committed[last].term):
             self._on_violation(
@@ -309,12 +312,9 @@ class VoteChecker:
             )
 
 
-def _last_lost_commit(seen: ObservedServer, committed: list[Log]) -> int:
+def _last_lost_commit(seen: ObservedServer, committed: ByIndex[Log]) -> int:
     """Return the index of the last committed entry on the server's former disk, or 0 if there is none."""
-    last = min(len(seen.former_disk.logs), len(committed)) - 1
-    while last > 0 and seen.former_disk.logs[last].term != committed[last].term:
-        last -= 1
-    return last
+    return last_common_index(seen.former_disk.logs, committed)
 
 
 class CandidacyChecker:

@@ -19,12 +19,14 @@ from ...snapshots.base import SnapshotMeta
 from ..conformance.common import describe, short
 from ..sim.disk import StoredSnapshot
 from ..sim.server import SimServer
+from .by_index import ByIndex
 from .coverage import CoverageObserver
 from .state import ClusterView, DiskLog, Observations, ObservedCluster
 
 _MAX_RESULTS = 4096  # FSM results to retain for comparison with futures and other servers.
 
 _PLACEHOLDER = b"a snapshot from outside"
+_MAX_PLACEHOLDERS = 100  # Stored for the indexes that a restore skips. The rest share the last of these.
 
 
 @lru_cache(maxsize=256)
@@ -215,7 +217,7 @@ class RestoreChecker:
         self._reserialize = reserialize
         self._normalize = normalize
         # The log that ends with the restore's placeholder, by (index, term).
-        self._logs: dict[tuple[int, int], list[Log]] = {}
+        self._logs: dict[tuple[int, int], ByIndex[Log]] = {}
         # The equivalent serializations of each restored state.
         self._states: dict[tuple[int, int], list[bytes]] = {}
 
@@ -224,9 +226,9 @@ class RestoreChecker:
         meta = stored.meta
         if disk.first >= len(disk.logs):  # The log is empty, so no deletion will follow.
             disk.first = meta.index + 1
-        for index in range(len(disk.logs), meta.index + 1):
+        for index in (*range(len(disk.logs), meta.index)[:_MAX_PLACEHOLDERS], meta.index):
             disk.append(Log(index, meta.term, LogType.NOOP, _PLACEHOLDER))
-        self._logs[meta.index, meta.term] = list(disk.logs)
+        self._logs[meta.index, meta.term] = disk.logs.copy()
         self._states[meta.index, meta.term] = [stored.data]
 
     def is_user_restore(self, index: int, term: int) -> bool:
@@ -237,14 +239,14 @@ class RestoreChecker:
         """Return the snapshot that the leader stored for the user restore at this index and term."""
         return self._states[index, term][0]
 
-    def log_for(self, snapshot: SnapshotMeta, committed: list[Log]) -> list[Log]:
+    def log_for(self, snapshot: SnapshotMeta, committed: ByIndex[Log]) -> ByIndex[Log]:
         """Return the log that ``snapshot`` represents, which is ``committed`` for an ordinary snapshot."""
         return self._logs.get((snapshot.index, snapshot.term), committed)
 
     def skip_placeholders(self, disk: DiskLog, index: int) -> int:
         """Return the first index at or after ``index`` that is not a placeholder."""
         while index < len(disk.logs) and disk.logs[index].data == _PLACEHOLDER:
-            index += 1
+            index = disk.logs.after(index)
         return index
 
     def check_stored(self, server: str, stored: StoredSnapshot) -> None:
@@ -264,7 +266,9 @@ class RestoreChecker:
                 "that index",
             )
 
-    def has_uncommitted_restore(self, disk: DiskLog, committed: list[Log], up_to: int | None = None) -> bool:
+    def has_uncommitted_restore(
+        self, disk: DiskLog, committed: ByIndex[Log], up_to: int | None = None
+    ) -> bool:
         """Return whether a server's log is based on a user restore that the cluster has not committed.
 
         The server cannot undo the restore, so it stops if it learns that the cluster continued without it.
@@ -281,11 +285,11 @@ class RestoreChecker:
                 return True
         return False
 
-    def has_diverged(self, disk: DiskLog, committed: list[Log]) -> bool:
+    def has_diverged(self, disk: DiskLog, committed: ByIndex[Log]) -> bool:
         """Return whether a server's log is based on a user restore that conflicts with committed entries."""
         for index, term in self._logs:
             if index < len(disk.logs) and disk.logs[index].term == term:
                 other = committed[min(index, len(committed) - 1)]
-                if other.term > term or (other.index == index and other.term != term):
+                if other.term > term or (index < len(committed) and other.term != term):
                     return True
         return False

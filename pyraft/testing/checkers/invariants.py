@@ -63,6 +63,7 @@ from ..sim.line_preemption import untraced
 from ..sim.server import SimServer
 from ..sim.tasks import TaskGroup
 from ..sim.violation import Violation as Violation
+from .by_index import ByIndex
 from .coverage import Coverage, CoverageObserver
 from .disk import DiskChecker
 from .election import CandidacyChecker, ElectionChecker, VoteChecker
@@ -157,7 +158,7 @@ class InvariantChecker:
         self.shutdowns = ShutdownChecker(self, cluster, observed, self.violate)
 
     @property
-    def committed(self) -> list[Log]:
+    def committed(self) -> ByIndex[Log]:
         """The committed entries, by index. The first entry committed at an index is kept."""
         return self.observed.committed
 

@@ -30,6 +30,7 @@ from ...messages import (
 )
 from ..sim.disk import Transaction
 from ..sim.server import SimServer
+from .by_index import ByIndex
 from .state import ClusterView, ObservedServer
 
 
@@ -55,17 +56,18 @@ class MembershipChecker:
         self._removed: dict[str, None] = {}  # Servers that were removed and have not been added again.
         self._forced: dict[int, Configuration] = {}  # What recoveries may have appended, by index.
 
-    def stored(self, server: str, seen: ObservedServer, log: Log, committed: list[Log]) -> list[Server]:
+    def stored(self, server: str, seen: ObservedServer, log: Log, committed: ByIndex[Log]) -> list[Server]:
         """Check a configuration entry that ``server`` is storing, and return the voters that it adds.
 
         The previous configuration must be committed, a leader must already have committed an entry of its own
         term, and at most one voter may change (§4.1), except in the entry of a disaster recovery.
         """
-        for index in range(len(seen.logs) - 1, len(committed) - 1, -1):
-            if seen.logs[index].type is LogType.CONFIGURATION:
+        for earlier in reversed(seen.logs[len(committed) :]):
+            if earlier.type is LogType.CONFIGURATION:
                 self._on_violation(
                     "I10",
-                    f"{server} stored configuration {log.index} before configuration {index} was committed",
+                    f"{server} stored configuration {log.index} before configuration {earlier.index} was "
+                    "committed",
                 )
         if seen.role is RaftState.LEADER and seen.logs[seen.commit].term != seen.last_led_term:
             self._on_violation(

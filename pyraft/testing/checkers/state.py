@@ -35,6 +35,7 @@ from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.network import SimNetwork
 from ..sim.scheduler import Scheduler
 from ..sim.server import SimServer
+from .by_index import ByIndex, last_common_index
 
 
 class ClusterView(Protocol):
@@ -69,7 +70,7 @@ class Observations(Protocol):
     """
 
     @property
-    def committed(self) -> list[Log]: ...
+    def committed(self) -> ByIndex[Log]: ...
 
     @property
     def last_term(self) -> int: ...
@@ -105,9 +106,9 @@ class ObservedCluster:
 
     def __init__(self) -> None:
         self.servers: dict[str, ObservedServer] = {}
-        self.committed: list[Log] = [Log()]
-        self.committed_in: list[int] = [0]
-        self.committed_at: list[float] = [0.0]
+        self.committed = ByIndex(Log())
+        self.committed_in = ByIndex(0)
+        self.committed_at = ByIndex(0.0)
         self.command_indexes: dict[bytes, int] = {}
         self.rejected: dict[bytes, None] = {}
         self.in_doubt: dict[bytes, None] = {}
@@ -207,7 +208,7 @@ class ObservedServer:
         )
 
     @property
-    def logs(self) -> list[Log]:
+    def logs(self) -> ByIndex[Log]:
         """The durable log by index, including the entries that a snapshot covers."""
         return self.disk.logs
 
@@ -215,16 +216,16 @@ class ObservedServer:
 class ObservedTerm:
     """A term's leader and the log that it had when it was elected."""
 
-    __slots__ = ("leader", "term", "terms")
+    __slots__ = ("leader", "logs", "term")
 
-    def __init__(self, leader: str, term: int, logs: list[Log]) -> None:
+    def __init__(self, leader: str, term: int, logs: ByIndex[Log]) -> None:
         self.leader = leader
         self.term = term
-        self.terms = [log.term for log in logs]  # The term of each entry, by index.
+        self.logs = logs.copy()
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether the leader's log has an entry of ``term`` at ``index``."""
-        return term == self.term or (index < len(self.terms) and self.terms[index] == term)
+        return term == self.term or (index < len(self.logs) and self.logs[index].term == term)
 
 
 def stored_checkpoint(transaction: Transaction) -> SnapshotMeta | None:
@@ -266,7 +267,7 @@ class DiskLog:
     """
 
     def __init__(self) -> None:
-        self.logs: list[Log] = [Log()]
+        self.logs = ByIndex(Log())
         self.first = 1
         self.snapshot: SnapshotMeta | None = None
         self.checkpoint: SnapshotMeta | None = None
@@ -292,7 +293,7 @@ class DiskLog:
         return self._members[-1][0]
 
     def append(self, log: Log) -> None:
-        self.logs.append(log)
+        self.logs.put(log.index, log)
         if (log.index, log.term) in self.snapshots:  # The snapshot became durable before its last entry did.
             self.covered = max(self.covered, log.index)
         if log.type is LogType.CONFIGURATION:
@@ -301,15 +302,13 @@ class DiskLog:
 
     def truncate(self, first: int) -> None:
         """Drop the entries from index ``first`` onward."""
-        del self.logs[first:]
+        self.logs.truncate(first)
         while self._members[-1][0] >= first:
             self._members.pop()
 
-    def reset_to_snapshot(self, index: int, committed: list[Log]) -> None:
+    def reset_to_snapshot(self, index: int, committed: ByIndex[Log]) -> None:
         """Replace the log with a snapshot that covers ``committed`` up to ``index``."""
-        common = min(index, len(self.logs) - 1)
-        while common and self.logs[common].term != committed[common].term:
-            common -= 1
+        common = last_common_index(self.logs, committed, index)
         self.truncate(common + 1)
         for log in committed[common + 1 : index + 1]:
             self.append(log)
@@ -363,7 +362,7 @@ class SnapshotChecker:
         """Record that a disaster recovery put ``configuration`` into effect after the entry at ``index``."""
         self._recovered.append((index, configuration))
 
-    def _configuration_at(self, index: int, committed: list[Log]) -> tuple[Configuration, int]:
+    def _configuration_at(self, index: int, committed: ByIndex[Log]) -> tuple[Configuration, int]:
         """Return the latest committed configuration at or before ``index``, and its log index."""
         for log in committed[self._scanned_to + 1 :]:
             if log.type is LogType.CONFIGURATION:
@@ -374,7 +373,7 @@ class SnapshotChecker:
             (Configuration(), 0),
         )
 
-    def check_stored(self, server: str, stored: StoredSnapshot, committed: list[Log]) -> None:
+    def check_stored(self, server: str, stored: StoredSnapshot, committed: ByIndex[Log]) -> None:
         """Check the position, contents and configuration of a snapshot that has become durable."""
         meta = stored.meta
         if not self._check_committed(server, "snapshot", meta, committed):
@@ -388,18 +387,20 @@ class SnapshotChecker:
             )
         self._check_configuration(server, "snapshot", meta, committed)
 
-    def check_checkpoint(self, server: str, meta: SnapshotMeta, committed: list[Log]) -> None:
+    def check_checkpoint(self, server: str, meta: SnapshotMeta, committed: ByIndex[Log]) -> None:
         """Check the position and configuration of a checkpoint that has become durable."""
         if self._check_committed(server, "checkpoint", meta, committed):
             self._check_configuration(server, "checkpoint", meta, committed)
 
-    def _check_committed(self, server: str, kind: str, meta: SnapshotMeta, committed: list[Log]) -> bool:
+    def _check_committed(self, server: str, kind: str, meta: SnapshotMeta, committed: ByIndex[Log]) -> bool:
         if meta.index < len(committed) and committed[meta.index].term == meta.term:
             return True
         self._on_violation("I9", f"{server} stored a {kind} at entry {meta.index}, which is not committed")
         return False
 
-    def _check_configuration(self, server: str, kind: str, meta: SnapshotMeta, committed: list[Log]) -> None:
+    def _check_configuration(
+        self, server: str, kind: str, meta: SnapshotMeta, committed: ByIndex[Log]
+    ) -> None:
         expected = self._configuration_at(meta.index, committed)
         for index, configuration in self._recovered:
             if expected[1] <= index <= meta.index:

@@ -39,7 +39,7 @@ class _ForeignLog(Fault):
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         committed = cluster.checker.committed
-        if self._has_foreign_log or len(committed) <= _MIN_ENTRIES or not _has_no_gaps(committed):
+        if self._has_foreign_log or len(committed) <= _MIN_ENTRIES or committed.has_gaps:
             return
         if self._foreign_server is None:
             self._foreign_server = cluster.add_server()
@@ -148,8 +148,3 @@ class DifferingEntry(_ForeignLog):
 
 def _barrier(log: Log) -> Log:
     return Log(log.index, log.term, LogType.BARRIER)
-
-
-def _has_no_gaps(committed: list[Log]) -> bool:
-    """Return whether the committed log has no gaps. A user restore leaves one."""
-    return committed[-1].index == len(committed) - 1

@@ -12,6 +12,7 @@ from ...log import Log, LogType
 from ...store import Sessions
 from ...store.calls import MIGRATE, MIGRATION_PENDING, Call, decode_call
 from ...store.dispatch import class_versions
+from ..checkers.by_index import ByIndex
 from ..harness.cluster import BaseCluster
 from ..harness.on_disk import restored_copy
 from ..service.actors import EXPECTED_ERRORS, is_version_too_low
@@ -46,7 +47,7 @@ class Model(FSM):
         self._variant = variant
         self._times = cluster.checker.observed.committed_at
         self._state = State(1, [1])
-        self._states: list[State] = []  # by log index
+        self._states: ByIndex[State] = ByIndex()
         self._totals: dict[int, int | None] = {}  # The result of each deposit, or None if it was declined.
         sessions, restores = Sessions(self), cluster.checker.restores
         for log in cluster.checker.committed:
@@ -54,7 +55,7 @@ class Model(FSM):
                 sessions.restore(BytesIO(restores.state_of(log.index, log.term)))
             elif log.index and log.type is LogType.COMMAND:
                 sessions.apply(log)
-            self._states.append(self._state)
+            self._states.put(log.index, self._state)
 
     def apply(self, log: Log) -> None:
         try:

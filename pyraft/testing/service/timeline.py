@@ -16,6 +16,7 @@ from ...errors import ConflictError, StateFullError
 from ...log import Log, LogType
 from ...store import Store, commands, extensions
 from ...store.changes import OVERHEAD
+from ..checkers.by_index import ByIndex
 from ..harness.cluster import BaseCluster
 from ..sim_kv import KvFsm
 from .beside import combine
@@ -102,7 +103,7 @@ class Timeline:
 
     def __init__(self, cluster: BaseCluster, is_beside: bool = False) -> None:
         self.times = cluster.checker.observed.committed_at
-        self.keys: list[Keys] = []
+        self.keys: ByIndex[Keys] = ByIndex()
         self.applied: dict[bytes, list[Applied]] = {}
         self.restores: list[int] = []
         self.expired: dict[int, int] = {}
@@ -122,7 +123,9 @@ class Timeline:
                 self._restore(log.index, restores.state_of(log.index, log.term))
             elif log.index and log.type is LogType.COMMAND:
                 self._apply(log)
-            self.keys.append({key: (value, revision) for key, (value, revision, _) in self._cells.items()})
+            self.keys.put(
+                log.index, {key: (value, revision) for key, (value, revision, _) in self._cells.items()}
+            )
 
     def index_at(self, time: float) -> int:
         """Return the index of the last entry that was committed by ``time``."""
