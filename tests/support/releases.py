@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import compileall
+import fcntl
 import functools
 import io
 import os
@@ -25,6 +26,8 @@ STABLE_LEASE_OPTION = f"--set=leader_lease_timeout={STABLE_TIMEOUT}"
 FIRST_OF_THEIR_FORMAT = ("f95b1a6c", "25136759", "f52ef072", "ca04cdff", "4ede6e94", "8dc98df5")
 """The releases that added a cluster version or a server's format. The tutorial's tests cover 0.8's ``RetryCache``."""
 
+_SHARED = "RELEASES_FOLDER"
+
 
 def releases_since(commit):
     """Return ``commit`` and the commits of all later releases, from the headings of the changelog."""
@@ -44,10 +47,33 @@ def live_releases_since(commit):
     return [each for each in releases if each in (*FIRST_OF_THEIR_FORMAT, releases[-1])]
 
 
+def shared_folder():
+    """Return a temporary folder that this process shares with those that it starts later, such as pytest's workers."""
+    if not os.path.isdir(os.environ.get(_SHARED, "")):
+        os.environ[_SHARED] = tempfile.mkdtemp(prefix="pyraft-releases-")
+        atexit.register(shutil.rmtree, os.environ[_SHARED])
+    return Path(os.environ[_SHARED])
+
+
 @functools.cache
 def code_of(commit, *paths):
     """Return a folder with the package and ``paths`` at ``commit``. Tests share it and must not change it."""
-    command = ["git", "-C", str(PROJECT), "archive", commit, "pyraft", *paths]
+    folder = shared_folder() / "+".join([commit, *paths]).replace("/", "-")
+    with open(f"{folder}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            unfinished = Path(tempfile.mkdtemp(dir=folder.parent))
+            _extract(commit, paths or ["pyraft"], unfinished)
+            if paths:
+                shutil.copytree(code_of(commit) / "pyraft", unfinished / "pyraft")
+            else:
+                _prepare(commit, unfinished)
+            unfinished.rename(folder)
+    return folder
+
+
+def _extract(commit, paths, folder):
+    command = ["git", "-C", str(PROJECT), "archive", commit, *paths]
     give_up = pytest.fail if os.environ.get("REQUIRE_HISTORY") else pytest.skip
     try:
         found = subprocess.run(command, capture_output=True, timeout=WAIT_TIMEOUT)
@@ -55,13 +81,14 @@ def code_of(commit, *paths):
         give_up("needs git")
     if found.returncode:
         give_up(f"needs the project's history: {found.stderr.decode().strip()}")
-    folder = Path(tempfile.mkdtemp(prefix=f"pyraft-{commit}-"))
-    atexit.register(shutil.rmtree, folder)
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(folder)  # noqa: S202  (our own)
+
+
+def _prepare(commit, folder):
     if commit == "f95b1a6c":  # As released, it cannot be imported on Python 3.13.16, 3.14.8 and later.
         module = folder / "pyraft/store/domain/exceptions.py"
         module.write_text(module.read_text().replace("Context().traps", "DefaultContext.traps"))
-    compileall.compile_dir(folder, quiet=1)  # Otherwise, servers that start together each compile it.
-    return folder
+    # Otherwise, servers that start together each compile it. They do not import the simulator.
+    compileall.compile_dir(folder, quiet=1, rx=re.compile("/pyraft/testing/"))
