@@ -123,6 +123,12 @@ FOLLOWER_READS = Suite(
         ("read-request-lacks-a-voter", "core/direct_reads.py", "needed == 1 and", "needed <= 2 and"),
         ("read-request-of-nonvoter-counts", "core/direct_reads.py", " and sender.peer.id in voters", ""),
         (
+            "read-request-counts-in-uncommitted-configuration",
+            "core/direct_reads.py",
+            "configurations.latest_index != configurations.committed_index or ",
+            "",
+        ),
+        (
             "read-request-gets-no-commit",
             "core/direct_reads.py",
             "sender.match_index >= confirmed.commit",

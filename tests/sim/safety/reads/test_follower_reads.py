@@ -14,6 +14,7 @@ from pyraft.messages import ReadIndexRequest
 from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import encode_command
 from pyraft.transport.base import IncomingRpc
+from tests.support.read_scripts import TIMEOUT, calls, streams
 from tests.support.simulated_restores import hold, restore
 
 CONFIG = Config(commit_timeout=0.2)
@@ -91,6 +92,39 @@ def test_request_of_a_nonvoter_needs_a_round(pair):
     assert not pair.request()
 
 
+@pytest.mark.parametrize("change", ["demote_voter", "remove_server"])
+def test_request_confirms_no_leader_whose_own_departure_is_uncommitted(script, change):
+    cluster = script(4, shutdown_on_remove=False)
+    cluster.hold(streams("n1", "n3"), streams("n1", "n4"))
+    getattr(cluster["n1"], change)("n1")
+    cluster.settle()
+    cluster.depose("n3", "n4")  # Three voters remain, so these two are a quorum without n1 and n2.
+    assert cluster["n1"].leader_id == cluster["n2"].leader_id == "n1"
+    cluster.read_all("n2")
+    cluster.finish()
+
+
+@pytest.mark.parametrize("change", ["demote_voter", "remove_server"])
+def test_request_needs_a_round_until_a_change_of_membership_is_committed(script, change):
+    # No read can be stale here, because n1 and n2 overlap every quorum of both configurations.
+    cluster = script(4, shutdown_on_remove=False)
+    acknowledgments = streams("n1", "n2"), streams("n1", "n3")
+    cluster.hold(*acknowledgments)
+    changed = getattr(cluster["n1"], change)("n4")
+    cluster.settle()
+    assert len(cluster["n1"].get_configuration().configuration.voters) == 3
+    heartbeats = calls("n2", "n1"), calls("n3", "n1")
+    cluster.hold(*heartbeats)
+    assert not cluster.read("n2").is_done
+    assert not changed.done()
+
+    cluster.release(*acknowledgments, *heartbeats)
+    changed.result(TIMEOUT)
+    cluster.hold(*acknowledgments, *heartbeats)
+    assert cluster.read("n2").is_done
+    cluster.finish()
+
+
 def test_request_of_a_peer_with_a_foreign_log_needs_a_round(pair):
     pair.replication.is_foreign = True
     assert not pair.request()
@@ -125,14 +159,14 @@ def test_sender_that_has_not_acknowledged_the_entry_is_sent_the_commit_index(pai
 
 
 def test_follower_that_has_just_rejected_the_leader_sends_no_term(pair, monkeypatch):
-    terms, calls = [], pair.follower.raft._node.reader._calls
+    terms, requests = [], pair.follower.raft._node.reader._calls
     monkeypatch.setattr(
         pair.follower.raft._node.context, "call", lambda peer, request, timeout: terms.append(request.term)
     )
     hold(pair.cluster, pair.follower, "-main")
     leader = pair.node.state.configuration.find(pair.leader.id)
     for _ in range(2):
-        calls.put(read_index._RoundRequest(object(), leader, inf, ()))
+        requests.put(read_index._RoundRequest(object(), leader, inf, ()))
         pair.cluster.run(PROMPT)
         pair.node.state.leader = None
     assert terms == [pair.term, 0]
