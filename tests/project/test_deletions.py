@@ -67,7 +67,8 @@ def test_directory_with_other_files_is_refused_and_unchanged(checkout, target, v
 @pytest.mark.parametrize("is_marked", [True, False])
 def test_own_environment_is_repaired_and_keeps_other_files(checkout, is_marked):
     tool = checkout / "tools/make_env.py"  # Installing pip would take seconds for each environment.
-    tool.write_text(tool.read_text().replace('"-m", "venv",', '"-m", "venv", "--without-pip",'))
+    before, after = tool.read_text().split('"-m", "venv"')
+    tool.write_text(f'{before}"-m", "venv", "--without-pip"{after}')
     home = checkout / "env"
     if is_marked:
         run(checkout, "make", "demo", VENV="env")  # Only the installation fails, because pip is missing.
