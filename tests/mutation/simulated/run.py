@@ -40,6 +40,8 @@ HANG = 600.0
 QUICK_SEED = 1  # Some other seeds take ten times as long.
 _ROUNDS = (0, 5, 20, 60, 200, 600, 2000)
 _WORKER = Path(__file__).with_name("worker.py")
+# The results without a mutant, by library digest, seconds, workload, length and seed. Seeds are deterministic.
+_UNMODIFIED: dict[tuple[str, float, str, str, int], dict[str, Any]] = {}
 
 
 @dataclass
@@ -117,12 +119,11 @@ class Runner:
         self._limit_each = limit_each
         self._state = state
         self._deadline = None if limit is None else monotonic() + limit
-        self._unchanged: dict[tuple[str, str, int], str] = {}
         self._lock = Lock()
         self._slots: SimpleQueue[int] = SimpleQueue()
         for slot in range(jobs):
             self._slots.put(slot)
-        library = library_digest()
+        self._library = library = library_digest()
         known = _read(state)
         self.records: dict[str, Record] = {}
         self._others = {name: record for name, record in known.items() if name not in self._mutants}
@@ -148,9 +149,9 @@ class Runner:
 
     def _check_the_original(self) -> None:
         """Raise SystemExit unless a worker can run a seed with the unmodified library."""
-        for result in self._run_worker("original", "long", QUICK_SEED, QUICK_SEED + 1):
-            if result["failure"] and not result["detected"]:
-                raise SystemExit(f"the library cannot be simulated even without a mutant: {result['text']}")
+        result = self._run_unmodified("long", QUICK_SEED, "core")
+        if result["failure"] and not result["detected"]:
+            raise SystemExit(f"the library cannot be simulated even without a mutant: {result['text']}")
 
     def _round(self, end: int) -> None:
         names = [
@@ -231,12 +232,14 @@ class Runner:
 
     def _fails_without(self, length: str, seed: int, workload: str) -> str:
         """Return the failure of the unmodified library with this seed, or "" if it passes."""
-        if (workload, length, seed) not in self._unchanged:  # The same few seeds catch most mutants.
-            result = list(self._run_worker("original", length, seed, seed + 1, workload))
-            self._unchanged[workload, length, seed] = (
-                f"{result[0]['failure']}: {result[0]['text']}" if result[0]["failure"] else ""
-            )
-        return self._unchanged[workload, length, seed]
+        result = self._run_unmodified(length, seed, workload)
+        return f"{result['failure']}: {result['text']}" if result["failure"] else ""
+
+    def _run_unmodified(self, length: str, seed: int, workload: str) -> dict[str, Any]:
+        key = self._library, self._seconds, workload, length, seed
+        if key not in _UNMODIFIED:  # The same few seeds catch most mutants.
+            (_UNMODIFIED[key],) = self._run_worker("original", length, seed, seed + 1, workload)
+        return _UNMODIFIED[key]
 
     def _is_calm(self, name: str) -> bool:
         return any(result.get("calm") for result in self._run_worker(name, "calm", 0, 0))

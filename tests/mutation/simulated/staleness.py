@@ -61,7 +61,7 @@ def stale_references(mutant: Mutant) -> list[str]:
     defined: set[str] = set()
     for file, text in mutated_files(mutant).items():
         original, mutated = _original(file), _Source(file, text)
-        compile(mutated.tree, file, "exec")
+        compile(text, file, "exec")
         if mutated.lines == original.lines:
             problems.append(f"no change to the code of {file}")
         for module, name in mutated.imports - original.imports:
@@ -83,10 +83,10 @@ class _Source:
     def __init__(self, file: str, text: str) -> None:
         self.file = file
         self.lines = code_lines(text)
-        self.tree = ast.parse(text, file)
         self.imports: set[tuple[str, str]] = set()
         self.attributes: set[tuple[str, type]] = set()
-        for node in ast.walk(self.tree):
+        # The tree is not kept, because the trees of the whole library would slow every garbage collection.
+        for node in ast.walk(ast.parse(text, file)):
             match node:
                 case ast.Attribute(_, name, context):
                     self.attributes.add((name, type(context)))
