@@ -245,7 +245,7 @@ async def apply(register: Raft[Register], opaque: Raft[Opaque], total: Raft[Tota
 def test_type_checker_knows_the_types_of_futures_and_of_the_fsm(tmp_path):
     (tmp_path / "use.py").write_text(USE_OF_FUTURES + USE_OF_READ + USE_OF_APPLY)
     # In this process, mypy would change the garbage collector's settings for all later tests.
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "use.py"]
+    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--cache-dir=/dev/null", "use.py"]
     # On PYTHONPATH, pyraft counts as an installed package, whose own errors mypy does not report.
     done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
