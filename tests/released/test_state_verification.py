@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 
 import pytest
 
@@ -75,15 +76,11 @@ class Sql(SqliteFSM):
 def test_sqlite_members_of_two_releases_apply_a_cascading_drop_alike(tmp_path, capsys):
     ports = free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
-    released = code_of("f95b1a6c")
+    (tmp_path / "application.py").write_text(SQL_APPLICATION)
+    released, current = (f"{code}{os.pathsep}{tmp_path}" for code in (code_of("f95b1a6c"), PROJECT))
     servers = [
         Process(tmp_path, id, port, members, released) for id, port in zip(IDS, ports[3:], strict=True)
     ]
-    current = tmp_path / "new"
-    current.mkdir()
-    (current / "pyraft").symlink_to(PROJECT / "pyraft")
-    for code in released, current:
-        (code / "application.py").write_text(SQL_APPLICATION)
     family = b"CREATE TABLE p (id PRIMARY KEY); INSERT INTO p VALUES (1); INSERT INTO c VALUES (1)"
 
     def run(*arguments):
