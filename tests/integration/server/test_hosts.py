@@ -11,7 +11,7 @@ from pyraft import FSM, FSMFailedError, Log, NotAppliedError, Raft, RaftError
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
 from pyraft.store import Replicated, Sessions, SqliteFSM, command, encode_call, extensions
-from pyraft.store.versions import MAX_VERSION
+from pyraft.store.versions import MAX_VERSION, WITHOUT_SESSIONS
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, config, elect, eventually, settle
 
@@ -103,10 +103,10 @@ class Hosts:
             self.start(id, host)
         settle(self.rafts.values())
         if set(hosts) == {Server}:
-            self.await_version()
+            self.await_version(MAX_VERSION)
 
-    def await_version(self):
-        eventually(lambda: all(server.fsm.cluster_version == MAX_VERSION for server in self.servers.values()))
+    def await_version(self, version):
+        eventually(lambda: all(server.fsm.cluster_version == version for server in self.servers.values()))
 
     def start(self, id, host):
         """Restart ``id`` as a ``Server``, on ``Raft.open``, or on ``Raft.open`` with the wrapper ``host``."""
@@ -229,7 +229,7 @@ def test_a_move_under_writes_with_a_step_back_and_an_empty_member(hosts, added):
             hosts.move(id, host)
             hosts.write(id)
         if issubclass(hosts.kind, Table):
-            hosts.await_version()
+            hosts.await_version(WITHOUT_SESSIONS)  # Later versions wait for the rollback period.
     hosts.servers["n2"].client().apply(hosts.encode("9999999")).result()
     hosts.verify()
 
