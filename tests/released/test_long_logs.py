@@ -18,6 +18,7 @@ from tests.support.serve_processes import STABLE_OPTIONS, Process, is_ready
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("upgraded_cluster")  # A new cluster takes a version that the releases lack.
 @pytest.mark.parametrize("member_is", ["empty", "behind the loaded snapshot"])
 @pytest.mark.parametrize("release", live_releases_since("480fa057"))
 def test_a_released_member_catches_up_from_the_snapshot_despite_a_long_log(
