@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from itertools import count, islice
+from itertools import chain, count, islice
 from math import inf
 from random import Random
 
@@ -169,25 +169,30 @@ def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("owner", "name", "bug", "fault", "invariant"),
+    ("owner", "name", "bug", "fault", "invariant", "first"),
     [
-        (ForwardedCommands, "add", forget_forwarded_requests, "ambush", "I11"),
-        (LeaseGrant, "forbids", forget_grant_with_leader, "ambush", "I13"),
-        (ReadIndexRounds, "fail_all", lambda *_: None, "ambush", "rest"),
-        (LeadershipTransfer, "advance", lambda *_: None, "lasting fault", "I14"),
-        (ForwardedCommands, "add", accept_any_term, "ambush", "I11"),
-        (GiveWay, "_transfer", give_way_only_once, "lasting fault", "I14"),
-        (DirectReads, "_abort", reuse_channels_that_owe_a_response, "ambush", "I13"),
-        (Admission, "room", lambda *_: 100, "overload", "latency"),
-        (LeaderPriority, "_is_held", lambda _: False, "priorities", "office"),
-        (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency"),
-        (ClusterFilter, "rejection", lambda *_: None, "wrong address", "log"),
-        (ReadIndexThread, "_check_address", lambda *_: None, "wrong address", "health"),
-        (base, "check_sender", lambda *_: None, "wrong address", "lease"),
+        (ForwardedCommands, "add", forget_forwarded_requests, "ambush", "I11", 0),
+        (LeaseGrant, "forbids", forget_grant_with_leader, "ambush", "I13", 1),
+        (ReadIndexRounds, "fail_all", lambda *_: None, "ambush", "rest", 3),
+        (LeadershipTransfer, "advance", lambda *_: None, "lasting fault", "I14", 9),
+        (ForwardedCommands, "add", accept_any_term, "ambush", "I11", 27),
+        (GiveWay, "_transfer", give_way_only_once, "lasting fault", "I14", 12),
+        (DirectReads, "_abort", reuse_channels_that_owe_a_response, "ambush", "I13", 90),
+        (Admission, "room", lambda *_: 100, "overload", "latency", 0),
+        (LeaderPriority, "_is_held", lambda _: False, "priorities", "office", 2),
+        (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency", 0),
+        (ClusterFilter, "rejection", lambda *_: None, "wrong address", "log", 1),
+        (ReadIndexThread, "_check_address", lambda *_: None, "wrong address", "health", 4),
+        (base, "check_sender", lambda *_: None, "wrong address", "lease", 0),
     ],
 )
-def test_short_seeds_find_the_bug(monkeypatch, owner, name, bug, fault, invariant):
+def test_short_seeds_find_the_bug(monkeypatch, owner, name, bug, fault, invariant, first):
+    """Search 150 seeds, beginning with the one at position ``first``, which is known to find the bug.
+
+    A change of the schedule can outdate ``first``. That only makes the search slower.
+    """
     monkeypatch.setattr(owner, name, bug)
-    results = (run_scenario(replace(scenario, preempt_lines=0.0)) for scenario in drawn(fault, 150))
+    scenarios = chain(islice(drawn(fault, 150), first, None), drawn(fault, first))
+    results = (run_scenario(replace(scenario, preempt_lines=0.0)) for scenario in scenarios)
 
     assert any(result.invariant == invariant for result in results)
