@@ -53,7 +53,7 @@ jobs:
         if: matrix.stage == 'slow'
         run: |
           sudo apt-get update
-          sudo apt-get install --yes haproxy nginx prometheus zsh
+          sudo apt-get install --yes haproxy nginx prometheus sqlite3 zsh
       - name: Allow the user namespaces in which the tests inject faults
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Run .ci/run

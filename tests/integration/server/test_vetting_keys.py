@@ -63,6 +63,16 @@ def test_member_that_is_down_does_not_prevent_a_restore_with_keys():
         assert count_of(sim) == {7}
 
 
+def test_class_that_has_since_got_its_own_snapshots_still_restores_its_keys():
+    class Wrapped(Shop):
+        def restore(self, source):
+            super().restore(source)
+
+    with scenario(store=Wrapped) as sim:
+        assert restore(sim.cluster, sim.cluster.leader(), WITH_KEYS, as_backup=True).error is None
+        assert count_of(sim) == {7}
+
+
 def test_server_that_lacks_keys_is_added_only_to_a_state_without_them():
     with scenario(store=Shop) as sim:
         server = followers(sim)[0]
