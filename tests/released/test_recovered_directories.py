@@ -72,14 +72,15 @@ def test_survivors_keep_the_longer_log(tmp_path, monkeypatch, behind, ahead):
     (tmp_path / "orders.py").write_text(ORDERS)
     (lost := tmp_path / "lost").mkdir()
     members = {f"n{number}": port for number, port in enumerate(free_ports(5), 1)}
-    with serving(lost, members, members) as servers:
+    # The earlier command ranks n1's log first, so it works only if n1 is ahead.
+    mixed = (code_of(EARLIER), PROJECT) if ahead == "n1" else (PROJECT, code_of(EARLIER))
+    # A new cluster takes the highest version of its code, which the earlier servers must support.
+    with serving(lost, members, members, mixed[1]) as servers:
         order(servers[behind], range(10))
         for id in behind, "n5":  # Every further write needs the server that is ahead.
             servers[id].kill()
         order(servers[ahead], range(10, 100))
 
-    # The earlier command ranks n1's log first, so it works only if n1 is ahead.
-    mixed = (code_of(EARLIER), PROJECT) if ahead == "n1" else (PROJECT, code_of(EARLIER))
     survivors = {id: members[id] for id in ("n1", "n2")}
     for number, (command_code, server_code) in enumerate([(PROJECT, PROJECT), mixed]):
         root = shutil.copytree(lost, tmp_path / f"attempt-{number}")

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.doc_pages import FRAGMENTS, PROGRAMS
+from tests.support.doc_pages import BLOCKS, FRAGMENTS, PROGRAMS
 from tests.support.project import PROJECT
 from tests.support.web_page import FILES
 
@@ -55,6 +55,12 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     (site := tmp_path / "site").mkdir()  # So does the page for web sites, whose files import each other.
     for name, code in FILES.items():
         (site / f"{name}.py").write_text(code)
+    (site / "ledger.py").write_text(
+        next(block.code for block in BLOCKS if "class SqlLedger(SqliteFSM)" in block.code)
+    )
+    (site / "celery.pyi").write_text(
+        "from typing import Any\nshared_task: Any\n"
+    )  # Celery has no annotations.
     for output in (
         check(*(path for path in files if path not in second)),
         check(*second),
