@@ -44,7 +44,10 @@ def respond(raft, server, journal, request):
         case ["items"]:
             return raft.read(lambda _: list(journal.items), timeout=TIMEOUT).result()
         case ["campaign"]:
-            raft.campaign().result(TIMEOUT)
+            if (
+                raft.leader_id is None
+            ):  # Another member's timer may have won, and no campaign would then succeed.
+                raft.campaign().result(TIMEOUT)
             return raft.leader_id is not None
         case ["lead", id]:
             return raft.leader_id == id or raft.leadership_transfer(id).result(TIMEOUT)
