@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -26,6 +27,9 @@ TIMEOUT = 60.0
 """Seconds to wait for a condition before failing the test."""
 
 _BUILD_SECONDS = 400
+# Inlining, debugger data, cgo and the compiler's garbage collection take much of a first build's CPU time.
+_BUILD_FLAGS = ["-buildvcs=false", "-mod=readonly", "-gcflags=all=-l -dwarf=false", "-ldflags=-w"]
+_BUILD_VARIABLES = {"CGO_ENABLED": "0", "GOGC": "off", "GOMEMLIMIT": "1GiB"}
 
 GO_MODULES = Path(__file__).parent / "go"
 
@@ -56,11 +60,11 @@ def build_go(module: str, package: str, target: Path, *command: str) -> str | No
     go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
     if go is None:
         return "Go is not installed, so the hashicorp/raft programs cannot be built"
-    flags = ["-buildvcs=false", "-mod=readonly", "-ldflags=-w"]  # Linking is faster without debugger data.
     try:
         built = subprocess.run(
-            [go, *(command or ("build",)), *flags, "-o", target, package],
+            [go, *(command or ("build",)), *_BUILD_FLAGS, "-o", target, package],
             cwd=GO_MODULES / module,
+            env=os.environ | _BUILD_VARIABLES,
             capture_output=True,
             text=True,
             timeout=_BUILD_SECONDS,

@@ -1,6 +1,5 @@
 """The fixture that builds the Go server for the interoperability tests."""
 
-import fcntl
 import os
 
 import pytest
@@ -15,7 +14,5 @@ def go_server(tmp_path_factory):
     if "PYTEST_XDIST_WORKER" in os.environ:
         folder = folder.parent
     program = folder / "go-server"
-    with (folder / "go-server.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        built_or_skip("server", ".", program)  # Go skips the build if the binary is up to date.
+    built_or_skip("server", ".", program)  # Go skips the build if the binary is up to date.
     return program
