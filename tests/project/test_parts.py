@@ -7,12 +7,12 @@ import sys
 
 import pytest
 
-from tests.support.parts import ESSENTIAL, QUICK
+from tests.support.parts import ESSENTIAL, LONGEST, QUICK
 from tests.support.project import PROJECT
 
 
-@pytest.mark.parametrize("entry", QUICK + ESSENTIAL)
-def test_each_entry_of_the_quick_part_exists(entry):
+@pytest.mark.parametrize("entry", QUICK + ESSENTIAL + LONGEST)
+def test_each_entry_exists(entry):
     path, _, name = entry.partition("::")
     assert (PROJECT / path).exists()
     assert not name or f"def {name}(" in (PROJECT / path).read_text()

@@ -116,6 +116,14 @@ ESSENTIAL = (
 )
 """The tests that belong to the quick part although they are marked as slow."""
 
+LONGEST = (
+    "tests/e2e/examples/test_reservations_release.py",
+    "tests/e2e/examples/test_workers_service.py",
+    "tests/e2e/faults/test_faults.py",
+    "tests/e2e/interop/test_clusters.py",
+)
+"""The files that run first. One of their tests can take a minute, for which the other workers would wait at the end."""
+
 
 def pytest_addoption(parser):
     parser.addoption(
@@ -150,6 +158,7 @@ def pytest_collection_modifyitems(config, items):
     if part := selected_part(config):
         config.hook.pytest_deselected(items=[item for item in items if part_of(item) != part])
         items[:] = [item for item in items if part_of(item) == part]
+        items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
     if seed := config.option.shuffle:
         # The tests of a file stay together, because they may share a cluster.
         def position(item):
