@@ -26,7 +26,7 @@ from .._tcp.values import get_bool
 from ..base import AppendPipeline
 from ..codec import decode_message, encode_message
 from .endpoint import Endpoint, resolve
-from .frames import decode_frame, encode_frame
+from .frames import MAX_FRAME_BYTES, decode_frame, encode_frame
 
 _BATCH_BYTES = 1024 * 1024
 _BATCH_MESSAGES = 64  # The longest list that MessageReader accepts.
@@ -44,8 +44,10 @@ def exchange(
         TransportError: The request failed or timed out, or ``stop`` was resolved.
     """
     id_, timeout = os.urandom(8), max(checked_timeout(timeout) or 0.0, 0.001)
+    if (limit := endpoint.limit()) < MAX_FRAME_BYTES:
+        more["MaxBytes"] = limit
     data = encode_frame(messages, ID=id_, TimeoutMs=round(timeout * 1000), **more)
-    sent = endpoint.start(endpoint.requests, endpoint.request, peer.address, data, timeout)
+    sent = endpoint.start(endpoint.requests, endpoint.request, peer.address, data, timeout, *stop)
     endpoint.wait(timeout, sent, *stop)
     if not sent.done():
         raise TransportError("the request was canceled")

@@ -3,6 +3,8 @@
 A request has a random ``ID``, ``TimeoutMs``, and a list of encoded ``Messages``. For a snapshot, it also has a
 random ``Transfer``, and either ``Abort`` or the number of a ``Chunk`` with its ``Data``, which is empty at the
 end. A response has the request's ID in ``ReplyTo``, and either ``Messages`` or ``Closed``.
+
+A sender whose channel has a lower limit adds it as ``MaxBytes``, and ``parts.py`` carries the larger frames.
 """
 
 from __future__ import annotations

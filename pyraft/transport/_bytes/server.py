@@ -58,9 +58,16 @@ class Responder:
         endpoint.closed.add_done_callback(self._on_closed)
 
     def handle(self, data: bytes) -> bytes:
-        """Return the response to a frame, raising ``TransportError`` if ``data`` is not a frame."""
+        """Return the response to a frame or a part, raising ``TransportError`` if ``data`` is neither."""
         messages, fields = decode_frame(data)
+        self._endpoint.parts.expire()
+        if b"Offset" in fields:
+            return self._endpoint.parts.receive(fields, lambda frame: self._respond(*decode_frame(frame)))
+        return self._respond(messages, fields)
+
+    def _respond(self, messages: list[bytes], fields: Fields) -> bytes:
         id_, timeout = get_bytes(fields, b"ID"), get_uint(fields, b"TimeoutMs") / 1000
+        peer_limit = get_uint(fields, b"MaxBytes")  # Only a peer that sends this can fetch parts.
         if self._endpoint.closed.done():
             return encode_frame([], ReplyTo=id_, Closed=True)
         responses = []
@@ -69,7 +76,10 @@ class Responder:
                 responses.append(encode_message(response))
         except Exception as error:
             responses.append(encode_message(to_raft_error(error, "a request")))
-        return encode_frame(responses, ReplyTo=id_)
+        frame = encode_frame(responses, ReplyTo=id_)
+        if not peer_limit:
+            return frame
+        return self._endpoint.parts.fit(frame, id_, min(peer_limit, self._endpoint.limit()))
 
     def _deliver(self, messages: list[bytes], fields: Fields, timeout: float) -> Iterator[Any]:
         """Deliver all requests before waiting for any response, so that they can share a disk write."""
