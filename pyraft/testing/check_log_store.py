@@ -11,17 +11,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from time import perf_counter
 from typing import Any
 
 from ..errors import ConfigError, LogNotFoundError
 from ..log import Log
-from ..logstore.base import LogStore, StableStore, read_value
+from ..logstore.base import LogStore, StableStore, read_value, reads_singly
+from ..logstore.cache import LogCache
 from .conformance.common import (
     ImportFailedError,
     NotImportableError,
     _ContractViolation,
     call_in_subprocess,
-    warn_of_skipped,
 )
 from .conformance.fields import field_types, samples
 from .conformance.log_store import (
@@ -44,6 +45,10 @@ from .conformance.log_store import (
     values_round_trip,
 )
 from .conformance.report import Report
+from .conformance.warning import warn
+
+_SLOW_READ = 0.0005  # seconds; far more than a read from a local file takes
+_TIMED_READS = 20
 
 
 def check_log_store(
@@ -57,6 +62,9 @@ def check_log_store(
     of the other methods are checked too, and so is ``StableStore`` if the store implements it. If ``open_store``
     is a top-level function or class outside ``__main__``, writes must also survive a killed subprocess. If the
     import fails there, that contract is skipped with a warning.
+
+    The check also warns if the store does not override ``get_logs`` and its fastest ``get_log`` takes more than
+    0.5 ms. Its warnings appear in pytest's summary, and never become errors.
 
     Args:
         open_store: A callable that opens the store in the given directory. The directory is empty on the
@@ -75,6 +83,9 @@ def check_log_store(
         fixture = _LogStoreFixture(open_store, Path(directory) / contract.__name__, durable)
         try:
             contract(fixture)
+            if contract is large_batches_round_trip:  # It leaves enough entries to read.
+                with suppress(Exception):  # The contracts report a store that fails.
+                    _warn_of_slow_reads(fixture)
         finally:
             with suppress(Exception):  # This is only cleanup. A separate contract checks close().
                 fixture.close()
@@ -84,6 +95,26 @@ def check_log_store(
         (Path(directory) / contract.__name__).mkdir()
         report.check(contract, run)
     report.raise_failures()
+
+
+def _warn_of_slow_reads(fixture: _LogStoreFixture) -> None:
+    if not reads_singly(fixture.store):
+        return
+    fixture.reopen()  # Measure the reads that no cache serves, as at the start of a server.
+    store = fixture.store
+    while isinstance(store, LogCache):
+        store = store._store
+    durations = []
+    for index in range(1, _TIMED_READS + 1):
+        started = perf_counter()
+        store.get_log(index)
+        durations.append(perf_counter() - started)
+    if (fastest := min(durations)) > _SLOW_READ:  # A busy machine delays some reads, but not all of them.
+        warn(
+            f"{type(store).__name__}.get_log() takes at least {fastest * 1000:.1f} ms, and the store has no "
+            f"get_logs() of its own, so a server needs {fastest * 10_000:.0f} s to read 10,000 entries when it "
+            "starts or helps a follower catch up. Override get_logs() to read a range in one query"
+        )
 
 
 def _check_arguments(open_store: Any, directory: Any) -> None:
@@ -193,7 +224,7 @@ def what_was_stored_survives_a_kill(fixture: _LogStoreFixture) -> None:
     try:
         is_stable = call_in_subprocess(_write_without_closing, fixture.open_store, str(home))
     except ImportFailedError as error:
-        warn_of_skipped(f"check_log_store did not check that writes survive a kill: {error}")
+        warn(f"check_log_store did not check that writes survive a kill: {error}")
         return
     except NotImportableError:
         return

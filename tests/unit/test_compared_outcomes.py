@@ -114,10 +114,11 @@ def test_check_fsm_logs_a_value_that_is_not_plain(caplog, name, use):
             with suppress(TypeError):
                 RetryCache().once("key", value if use == "cached request" else None, lambda: value)
 
-    with warnings.catch_warnings(action="error", category=UserWarning):
+    with warnings.catch_warnings(record=True, action="error", category=UserWarning) as shown:
         check_fsm(Checked, [b"a", b"b"])
     expected = [] if name == b"plain" or use == "not compared" else [True]
     assert [f"type {name.decode()}" in message for message in caplog.messages] == expected
+    assert [str(each.message) for each in shown if each.category is UserWarning] == caplog.messages
 
 
 class Rounding(FSM):

@@ -556,7 +556,7 @@ def test_restore_that_waits_passes(monkeypatch, caplog):
                 super().restore(source)
 
     monkeypatch.setattr(checks, "_PATIENCE", 0.01)
-    with (importing := threading.RLock()):
+    with (importing := threading.RLock()), pytest.warns(match="seems to wait"):
         check_fsm(Waits, COMMANDS)
     assert "Waits.restore() seems to wait" in caplog.text
 

@@ -1,0 +1,63 @@
+"""Shows the warnings of the conformance suites in pytest's summary, which omits the log of a passing test."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+_LOGGERS = (
+    "pyraft",
+    "pyraft.store.domain.machine",
+    "pyraft.store.domain.schema",
+    "pyraft.store.domain.validated_defaults",
+    "pyraft.store.sessions",
+    "pyraft.store.sqlite.writer",
+)
+"""The loggers that report defects in the application's code.
+
+The others also report the faults that a check causes on purpose, such as an unfinished snapshot or a lost peer.
+"""
+
+
+def warn(text: str) -> None:
+    """Issue a ``UserWarning`` at the line that called the check. Call this function on the thread of that line.
+
+    The checked code may be correct, so the warning is shown instead of raised under ``-W error``.
+    """
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("pyraft.", "contextlib")):
+        frame = frame.f_back
+    file, line = frame.f_code.co_filename, frame.f_lineno
+    try:
+        warnings.warn_explicit(text, UserWarning, file, line, frame.f_globals.get("__name__", file))
+    except UserWarning as warning:
+        warnings.showwarning(warning, UserWarning, file, line)
+
+
+@contextmanager
+def collected_warnings() -> Iterator[list[str]]:
+    """Yield a list of texts, and pass each distinct one to ``warn`` at the end of the block.
+
+    The list also receives what the library logs about the application's code, on any thread.
+    """
+    texts: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        is_about_code = record.name != "pyraft" or record.module == "_results"  # Servers share that logger.
+        if is_about_code and record.levelno >= logging.WARNING:
+            texts.append(record.getMessage())
+        return True
+
+    # A handler would keep the records from standard error in a program that has not configured logging.
+    for name in _LOGGERS:
+        logging.getLogger(name).addFilter(collect)
+    try:
+        yield texts
+    finally:
+        for name in _LOGGERS:
+            logging.getLogger(name).removeFilter(collect)
+        for text in dict.fromkeys(texts):
+            warn(text)
