@@ -124,10 +124,15 @@ def test_bytes_of_earlier_releases_are_sent_unless_the_limit_is_lowered(start, m
     assert len(transport.sent) == 2
 
 
-@pytest.mark.parametrize("limit", [LIMIT - 1, 0, -1, True, 1e6, "1048576", float("nan")])
+@pytest.mark.parametrize("limit", [LIMIT - 1, 0, -1, True, "1048576", float("nan")])
 def test_invalid_limit_is_refused(start, limit):
-    with pytest.raises(ConfigError, match=r"Broker\.MAX_BYTES must be an int of at least 4096, got"):
+    with pytest.raises(ConfigError, match=r"Broker\.MAX_BYTES must be a number of at least 4096, got"):
         start(limit)
+
+
+@pytest.mark.parametrize(("value", "limit"), [(1e6, 1_000_000), (float("inf"), 16 << 20), (None, 16 << 20)])
+def test_limit_that_an_earlier_release_ignored_is_accepted(value, limit):
+    assert repr(parts.checked_limit("Broker", value)) == repr(limit)
 
 
 def test_listen_may_learn_the_limit(echo):
