@@ -159,7 +159,7 @@ class Node:
         if config.stop_on_divergence:
             check_previous_stop(stable_store)
         self._stable_store = stable_store
-        state.log.limits = runtime.limits
+        state.log.limits, state.log.now = runtime.limits, runtime.now
         notifier = Notifier(runtime, config.local_id)
         self.context = NodeContext(
             config=config,

@@ -32,7 +32,7 @@ class LogSizes:
     """The size index of one log. The main thread updates it, and any thread may read it.
 
     Attributes:
-        total: The number of bytes appended since startup.
+        total: The number of bytes appended since the index was created.
     """
 
     def __init__(self, last: int) -> None:

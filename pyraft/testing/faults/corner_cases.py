@@ -164,11 +164,23 @@ class CrashAtPoint(TargetedFault):
 class MinimalStore(TargetedFault):
     """All log stores have only the required methods, and a former leader crashes while it replaces entries.
 
-    The stores are used for the whole run, so the other faults act on them too.
+    The stores are used for the whole run, so the other faults act on them too. Their reads take time, and one
+    read may fail after the crash.
     """
 
     name = "minimal store"
     _uses_minimal_store = True
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        super().begin(cluster, rng)
+        # At most 10 ms with the default timeouts.
+        read_time = rng.choice([0.0, 0.0002, 0.002, 0.01]) * cluster.config.election_timeout
+        for server in cluster.servers.values():
+            server.disk.read_time = read_time
+
+    def repair(self, cluster: SimCluster) -> None:
+        for server in cluster.servers.values():
+            server.disk.reads_until_failure = None
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         server = _wait_for_leader(script)
@@ -182,8 +194,11 @@ class MinimalStore(TargetedFault):
             script.cluster.checker.coverage_observer.reached("crash between truncation and append")
             script.crash(server, power_loss=rng.random() < 0.5)
             script.sleep(rng.choice([0.0, 0.05, 0.5]))
+            disk.reads_until_failure = rng.choice([None, rng.randrange(disk.last_index + 8)])
             script.revive(server)
         script.sleep(rng.choice([0.1, 0.5]))
+        if disk.counts["failed_reads"]:
+            script.revive(server)
 
 
 class LateOrders(LateEntries):

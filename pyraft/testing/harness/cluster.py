@@ -401,6 +401,7 @@ class BaseCluster:
         """
         server = self._server(server)
         self.crash(server)
+        server.disk.reads_until_failure = None  # Only callers of ``revive`` expect a start to fail.
         self._start(server)
         if server.boot_error is not None:
             raise server.boot_error
@@ -511,11 +512,12 @@ class BaseCluster:
             self.wipe(server)
         else:
             self.crash(server)
-        failed_writes = server.disk.failed_writes
+        failures = server.disk.failed_writes, server.disk.counts["failed_reads"]
         self._start(server)
         # Startup may need to write. If the disk is full or failing, leave the server down until the next
         # attempt.
-        if server.boot_error is not None and server.disk.failed_writes == failed_writes:
+        has_disk_failed = failures != (server.disk.failed_writes, server.disk.counts["failed_reads"])
+        if server.boot_error is not None and not has_disk_failed:
             self.checker.shutdowns.check_start_failure(server, server.boot_error)
             self.wipe(server)
             self._start(server)

@@ -115,6 +115,8 @@ class SimDisk:
     Attributes:
         conditions: The disk's current speed and reliability.
         slow_until: The virtual time until which every commit takes ``slow_by`` seconds longer.
+        read_time: The mean duration of a read of one entry, in a store that has only the required methods.
+        reads_until_failure: The number of such reads that succeed before one fails, or None if none will.
         in_flight: The transaction that is being committed, or None.
         survival_probability: The probability that a write survives if the server crashes while it is in
             flight.
@@ -137,6 +139,8 @@ class SimDisk:
         self.slow_until = 0.0
         self.slow_by = 0.0
         self.survival_probability = 0.5
+        self.read_time = 0.0
+        self.reads_until_failure: int | None = None
         self.is_full = False
         self.is_truncated = False
         self.sync = Sync.FULL
@@ -148,6 +152,7 @@ class SimDisk:
             "cut": 0,
             "landed": 0,
             "io_errors": 0,
+            "failed_reads": 0,
             "full": 0,
             "stalls": 0,
             "flips": 0,
@@ -368,6 +373,17 @@ class SimDisk:
         if self._scheduler.time < self.slow_until:
             seconds += self.slow_by
         return seconds
+
+    def draw_read_time(self) -> float:
+        """Draw the duration of the next read of one entry."""
+        return self._random.uniform(0.5, 1.5) * self.read_time
+
+    def fails_read(self) -> bool:
+        """Count a read of one entry, and return whether it is the one that fails."""
+        remaining = self.reads_until_failure
+        self.reads_until_failure = remaining - 1 if remaining else None
+        self.counts["failed_reads"] += remaining == 0
+        return remaining == 0
 
     def draw_return_delay(self) -> float:
         """Draw the delay between a commit becoming durable and the call returning."""

@@ -74,7 +74,12 @@ class MinimalSimStore(LogStore, StableStore):
 
     def get_log(self, index: int) -> Log:
         self._enter()
-        return self._disk.entry(index)
+        disk = self._disk
+        if disk.read_time:
+            self._runtime.scheduler.delay(disk.draw_read_time())
+        if disk.fails_read():
+            raise ConnectionResetError(f"the connection to {disk.server}'s store was lost")
+        return disk.entry(index)
 
     def store_logs(self, logs: Sequence[Log]) -> None:
         """Store ``logs`` in two commits, so that a crash can leave a prefix of them."""
