@@ -9,9 +9,11 @@ import pytest
 from pyraft import ConfigError
 from pyraft.core.snapshot.peer_streams import PeerStreams
 from pyraft.testing.releases import application
+from pyraft.testing.releases.cluster import ReleaseCluster
 from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.testing.scenario import FaultSpec, Scenario, draw_scenario, run_scenario
 from pyraft.testing.sim_kv import KvFsm
+from tests.support.simulated import follower
 
 
 def short(seed, **changes):
@@ -83,3 +85,33 @@ def test_default_run_adds_the_workload_to_every_fifth_seed(preempt_lines, seeds)
 
 def test_compatible_call_is_not_converted_while_another_call_migrates():
     assert run_scenario(draw_scenario(390, seconds=8, workload="releases", long=1)).failure is None
+
+
+def test_leader_that_replays_a_migration_does_not_refuse_a_call_that_the_cluster_can_run():
+    def deploy(release, *servers):
+        for server in servers:
+            cluster._installed[server.id] = application.ledger_class(cluster.variant, release)
+            cluster.revive(server)
+
+    def deposit(release, amount):
+        method, calls = application.ledger_class(cluster.variant, release).deposit, []
+        cluster._on_clients("no answer", 30, lambda actor: calls.append(actor.call(method, amount)))
+        return calls[0].error
+
+    with ReleaseCluster(3, 0, 1e9) as cluster:
+        cluster.variant = application.Variant(False, (1, 1, 2), False)
+        deploy(2, *cluster.servers.values())
+        cluster.client(left_out=range(10**9))
+        cluster._stop_actors(30)
+        assert [deposit(release, amount) for release, amount in [(1, 1), (1, 2), (1, 3), (2, 4)]] == [
+            None
+        ] * 4
+        slow = follower(cluster)
+        slow.fsm_delay = 0.1
+        deploy(3, slow)
+        cluster.run_until(lambda: slow.fsm.cluster_version > 1)
+        leader = cluster.leader()
+        cluster.scheduler.spawn("transfer", lambda: leader.raft.leadership_transfer(slow.id), leader.group)
+        cluster.run_until(lambda: cluster.current_leader() is slow)
+
+        assert deposit(3, 5) is None
