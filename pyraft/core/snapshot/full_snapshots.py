@@ -13,8 +13,7 @@ from ...errors import RaftError, StoreFullError
 from ...runtime.overrides import find_override
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.events import CapturedState
-from ..apply.persist import BeforeWrite, write_snapshot
-from ..rules.election import LogPosition
+from ..apply.persist import BeforeWrite, lineage_of, write_snapshot
 from ..rules.log_checksum import are_different_clusters
 from ..services import NodeServices
 from ..state.leadership import PeerReplication
@@ -127,7 +126,7 @@ class FullSnapshots:
                 check()
                 self._check_room(size)
 
-        lineage = node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index))
+        lineage = lineage_of(captured, node.state.log.checksum)
         started_at = node.runtime.now()
         meta = write_snapshot(self._store, captured, node.transport, lineage, check_write)
         elapsed = node.runtime.now() - started_at

@@ -15,8 +15,7 @@ from ...errors import SnapshotFailedError, StorageError
 from ...fsm import SnapshotStream, stream_of
 from ...snapshots.base import SnapshotMeta
 from ..apply.events import CapturedState
-from ..apply.persist import release
-from ..rules.election import LogPosition
+from ..apply.persist import lineage_of, release
 from ..services import NodeServices
 from ..state.leadership import PeerReplication
 from .full_snapshots import has_room
@@ -47,7 +46,7 @@ class _Held:
             captured.configuration,
             captured.configuration_index,
             stream.size,
-            lineage=node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index)),
+            lineage=lineage_of(captured, node.state.log.checksum),
         )
         self.lock = node.runtime.lock()  # keeps a read and the release apart
         self.is_released = False
@@ -83,6 +82,7 @@ class PeerStreams:
 
         Raises:
             SnapshotFailedError: If the state machine failed. The captured state is released.
+            StorageError: Likewise, if the log store failed.
         """
         try:
             stream = None if peer in self._needs_copy else stream_of(captured.state)

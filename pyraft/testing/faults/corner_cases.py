@@ -164,23 +164,23 @@ class CrashAtPoint(TargetedFault):
 class MinimalStore(TargetedFault):
     """All log stores have only the required methods, and a former leader crashes while it replaces entries.
 
-    The stores are used for the whole run, so the other faults act on them too. Their reads take time, and one
-    read may fail after the crash.
+    The stores are used for the whole run, so the other faults act on them too. During an injection, their reads
+    take time, and one read may fail after the crash.
     """
 
     name = "minimal store"
     _uses_minimal_store = True
 
-    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        super().begin(cluster, rng)
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        super().strike(cluster, rng)
         # At most 10 ms with the default timeouts.
-        read_time = rng.choice([0.0, 0.0002, 0.002, 0.01]) * cluster.config.election_timeout
+        read_time = rng.choice([0.0002, 0.002, 0.01]) * cluster.config.election_timeout
         for server in cluster.servers.values():
             server.disk.read_time = read_time
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
-            server.disk.reads_until_failure = None
+            server.disk.read_time, server.disk.reads_until_failure = 0.0, None
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         server = _wait_for_leader(script)

@@ -7,7 +7,9 @@ from contextlib import contextmanager
 import pytest
 
 from pyraft import Config, StorageError
+from pyraft.core.apply import persist
 from pyraft.core.state import node_log
+from pyraft.core.state.log_checksum import RunningChecksum
 from pyraft.core.state.node_log import NodeLog
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
@@ -15,7 +17,7 @@ from pyraft.testing.faults import ask_for_snapshot
 from pyraft.testing.faults.corner_cases import MinimalStore
 from pyraft.testing.sim.runtime import SimInbox
 from pyraft.testing.sim.stores import MinimalSimStore
-from pyraft.testing.sim_kv import encode_command
+from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm, encode_command
 from tests.support.simulated import check_outcome, put, roles
 
 READ_SECONDS = 0.01
@@ -71,7 +73,6 @@ def slow_cluster(seed=1, limits=FEW_IN_MEMORY, **settings):
         patch.setattr(NodeLog, "limits", limits)  # A start reads the log before it has the runtime's limits.
         patch.setattr(node_log, "CACHE_INTERVAL_ENTRIES", 100)
         cluster.leader()
-        set_read_time(cluster, 0.0)
         yield cluster
         set_read_time(cluster, 0.0)
         check_outcome(cluster)
@@ -202,3 +203,29 @@ def test_failed_read_at_any_point_of_a_start_stops_it_or_changes_nothing():
         server.disk.reads_until_failure = None
         assert failed >= server.disk.last_index
         assert server.raft._state.cluster_id == cluster_id != b""
+
+
+@pytest.mark.parametrize("fsm", [KvFsm, OnDiskKvFsm])
+def test_failed_read_for_a_snapshot_releases_the_state_and_keeps_the_server(fsm, monkeypatch):
+    fault, failures, released = MinimalStore(), [], []
+    fault.only = ()
+    encode_prefix = RunningChecksum.encode_prefix
+
+    def fail(checksum, position):
+        task = cluster.scheduler.current
+        if task.name.endswith("-snap") and len(failures) < 3:
+            failures.append(position)
+            raise StorageError("the connection was lost")
+        return encode_prefix(checksum, position)
+
+    config = Config(snapshot_threshold=5, snapshot_interval=0.5)
+    with SimCluster(1, 1, fsm=fsm, config=config, faults=[fault]) as cluster:
+        server = cluster.leader()
+        monkeypatch.setattr(RunningChecksum, "encode_prefix", fail)
+        monkeypatch.setattr(persist, "release_state", released.append)
+        write(cluster, 10)
+        cluster.run_until(lambda: len(failures) == 3)
+        assert len(released) == (3 if fsm is KvFsm else 0)  # A checkpoint captures no state.
+
+        cluster.run_until(lambda: server.raft._state.log.snapshot.index > 10)
+        assert server.is_serving
