@@ -181,6 +181,31 @@ def test_reading_for_a_follower_does_not_count_against_its_timeout(reads, caplog
         assert 500 < reads.on(leader) < 1.2 * leader.disk.last_index
 
 
+def test_one_read_that_outlasts_the_timeout_is_not_blamed_on_the_follower(caplog, monkeypatch):
+    def stalling_read(log, first, last, max_bytes):
+        if first > 10 and not stalls and cluster.scheduler.current.name.endswith(f"repl-{server.id}"):
+            stalls.append(first)
+            cluster.scheduler.delay(5.0)
+        return read(log, first, last, max_bytes)
+
+    read, stalls = NodeLog._read_store, []
+    with slow_cluster(max_inflight_appends=1) as cluster:
+        _, server, _ = roles(cluster)
+        cluster.crash(server)
+        write(cluster, 100)
+        put(cluster, "key", "evicts the large batch from memory")
+        set_read_time(cluster, READ_SECONDS)
+        monkeypatch.setattr(NodeLog, "_read_store", stalling_read)
+        cluster.restart(server)
+        cluster.run_until(lambda: stalls)
+
+        with caplog.at_level(logging.WARNING, "pyraft"):
+            caplog.clear()
+            wait_caught_up(cluster, server)
+
+        assert caplog.messages == []
+
+
 def test_failed_read_at_any_point_of_a_start_stops_it_or_changes_nothing():
     with slow_cluster(limits=Limits()) as cluster:
         write(cluster, 10)

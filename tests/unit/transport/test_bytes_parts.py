@@ -308,3 +308,32 @@ def test_part_with_a_gap_or_an_excess_is_rejected(start):
     assert part(transport, Ticket=ticket, Offset=2)[b"Lost"]
     with pytest.raises(TransportError, match="ends after the announced 3 bytes"):
         part(transport, Ticket=ticket, Offset=1, Part=b"xxx")
+
+
+def test_closed_receiver_keeps_no_part_and_its_sender_knows_that_nothing_ran(start, echo):
+    sender, receiver = start(), start()
+    sender.link = receiver.handler
+    receiver.close()
+
+    with pytest.raises(NotDeliveredError, match="shutting down"):
+        ask(sender)
+
+    assert (len(sender.sent), store_of(receiver)._held, echo.ran) == (1, {}, [])
+
+
+def test_response_to_another_part_is_rejected(start, echo):
+    transport = start()
+    stale = transport.handler(encode_frame([], ID=b"earlier", Offset=0, Size=2, Part=b"x"))
+    transport.link = lambda data: stale
+
+    with pytest.raises(TransportError, match="not the response to this request"):
+        ask(transport)
+
+
+@pytest.mark.parametrize(("own", "other"), [(LIMIT, 2 * LIMIT), (2 * LIMIT, LIMIT)])
+def test_response_fits_the_lower_of_both_limits(start, own, other):
+    sender, receiver, sizes = start(own), start(other), []
+    sender.link = lambda data: sizes.append(len(response := receiver.handler(data))) or response
+
+    assert ask(sender) == LARGE
+    assert LIMIT - 200 < max(sizes) <= LIMIT
