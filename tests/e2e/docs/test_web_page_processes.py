@@ -172,11 +172,11 @@ def test_each_form_reaches_both_frameworks_and_runs_once(site, spawn, tmp_path):
             member.process.communicate(timeout=WAIT_TIMEOUT)
             member.command[member.command.index("--fsm=seats:Seats")] = "--fsm=seats2:Seats"
             start(member)
+        send_forms_during(lambda: pyraft("migrate", "--timeout", WAIT_TIMEOUT, servers=members))
         for web in webs:
             kill(web.process)
             edit(Path(f"{web.name}_views.py"), "from seats ", "from seats2 ")
         start_web_servers()
-        send_forms_during(lambda: pyraft("migrate", "--timeout", WAIT_TIMEOUT, servers=members))
 
         with Client(servers, timeout=WAIT_TIMEOUT) as client:
             taken = set(client.call(site.seats2.Seats.taken).result())

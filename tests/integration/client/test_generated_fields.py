@@ -7,7 +7,7 @@ import pytest
 
 from pyraft import Client, KeyReusedError, Replicated, command
 from pyraft.server import Server
-from pyraft.store.calls import decode_call, encode_once, pack_typed
+from pyraft.store.calls import decode_call, encode_once, encode_once_forms, pack_typed
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_addresses
 
@@ -80,6 +80,28 @@ def test_fields_that_were_given_assigned_or_changed_in_place_count():
     assert len(set(map(record, orders))) == len(orders)
 
 
+def matches(first, retry):
+    return record(first) in [
+        decode_call(form).key for form in encode_once_forms("ann", KEY, Shop.place, retry)
+    ]
+
+
+@pytest.mark.parametrize("given", [{}, {"id": KEY}, {"token": "t"}, {"id": KEY, "audit": {"note": "n"}}])
+def test_saved_and_loaded_model_is_a_repetition(given):
+    first = Order(item="tea", **given)
+    assert matches(first, Order.model_validate_json(first.model_dump_json()))
+    assert matches([first], [Order(**first.model_dump())])
+
+
+def test_loaded_model_hides_only_ids_and_times_that_the_first_attempt_has_generated():
+    first = Order(item="tea")
+    for change in {"item": "jam"}, {"token": "chosen"}, {"labels": []}:
+        assert not matches(first, Order(**first.model_dump() | change))
+    assert not matches(first, Order(item="tea", id=uuid4()))
+    assert not matches(Order(item="tea", id=KEY), Order(**first.model_dump()))
+    assert matches(first, Order(**first.model_dump() | {"id": KEY}))  # The manual states this limit.
+
+
 def test_stored_hashes():
     """Clusters have stored these, so they must never change."""
     changed = Line(item="tea")
@@ -106,6 +128,11 @@ def test_retry_gets_the_first_result_also_if_an_older_client_has_hashed_the_gene
         assert client.apply(pack_typed(older)).exception() is None
         assert client.call_once("ann", KEY, Shop.place, resent_order()).result() == 1
         assert [client.call_once("bob", KEY, Shop.place, Order(item="tea")).result() for _ in "12"] == [2, 2]
+        loaded = Order(**Order(item="tea").model_dump())
+        assert client.call_once("bob", KEY, Shop.place, loaded).result() == 2
         for caller in "ann", "bob":
             with pytest.raises(KeyReusedError):
                 client.call_once(caller, KEY, Shop.place, Order(item="jam")).result()
+            with pytest.raises(KeyReusedError):
+                client.call_once(caller, KEY, Shop.place, loaded.model_copy(update={"item": "jam"})).result()
+        assert client.call_once("eve", KEY, Shop.place, loaded).result() == 3
