@@ -27,6 +27,8 @@ class Statement:
     sql: str
     parameters: Any
     has_failed: bool = False
+    calls_functions: bool = False
+    """Whether a repetition calls the application's functions again, which must be deterministic."""
 
 
 class _Running(threading.local):
@@ -101,8 +103,7 @@ class Journal:
             if type(entry) is not Statement:
                 return entry
             try:
-                with closing(sqlite3.Cursor(self._connection)) as cursor:
-                    cursor.execute(entry.sql, entry.parameters)
+                self._execute(entry)
             except sqlite3.Error as error:
                 if not entry.has_failed or self._is_fatal(error) or not self._connection.in_transaction:
                     raise
@@ -110,6 +111,15 @@ class Journal:
                 if entry.has_failed:
                     raise sqlite3.InternalError(f"a statement that had failed succeeded: {entry.sql:.200}")
         return _END
+
+    def _execute(self, statement: Statement) -> None:
+        remaining = self.running.remaining
+        self.running.remaining = None if statement.calls_functions else remaining
+        try:
+            with closing(sqlite3.Cursor(self._connection)) as cursor:
+                cursor.execute(statement.sql, statement.parameters)
+        finally:
+            self.running.remaining = remaining
 
 
 class _Aggregate:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from .binding import binding_error
 from .files import shared_descriptors
 
 
@@ -19,18 +20,6 @@ def read_only_uri(path: Path) -> str:
     """Return the URI that opens the database at ``path`` for reading only."""
     # On Python 3.14, Path.as_uri() imports modules, which a server's threads must not do.
     return f"file://{quote(bytes(path))}?mode=ro"
-
-
-def configure_reader(connection: sqlite3.Connection, configure: Callable[[sqlite3.Connection], None]) -> None:
-    """Call ``configure`` for a read-only connection, on which setting ``auto_vacuum`` would fail as a write."""
-
-    def skip_auto_vacuum(action: int, name: str | None, value: str | None, *_: object) -> int:
-        is_skipped = action == sqlite3.SQLITE_PRAGMA and value and str(name).lower() == "auto_vacuum"
-        return sqlite3.SQLITE_IGNORE if is_skipped else sqlite3.SQLITE_OK
-
-    # It stays installed, because removing it would also remove an authorizer that configure() has set.
-    connection.set_authorizer(skip_auto_vacuum)
-    configure(connection)
 
 
 class _Cursor(sqlite3.Cursor):
@@ -52,7 +41,9 @@ class _Cursor(sqlite3.Cursor):
 def _reject_write(method: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return method(*arguments)
-    except sqlite3.OperationalError as error:
+    except sqlite3.Error as error:
+        if (hidden := binding_error(error)) is not None:
+            raise hidden from None
         if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_READONLY:
             raise
         raise sqlite3.OperationalError(f"{error}: reader() cannot write. Send a command instead") from None

@@ -53,6 +53,18 @@ def dropped_table(sql: str) -> str | None:
     return _unquote(words[-1]) if [word.lower() for word in words[:2]] == ["drop", "table"] else None
 
 
+def alteration_of(sql: str) -> str:
+    """Return what an ``ALTER TABLE`` statement does: "add column", "rename column" or "other".
+
+    A new column that is a foreign key counts as "other".
+    """
+    words = tokens(sql.lower())
+    rest = words[5:] if words[3:4] == ["."] else words[3:]
+    if rest[:1] == ["add"] and "references" not in rest:
+        return "add column"
+    return "rename column" if rest[:1] == ["rename"] and rest[1:2] != ["to"] else "other"
+
+
 def pragma_name(sql: str) -> str | None:
     """Return the lowercase name of the pragma that a ``PRAGMA`` statement runs, or None for any other."""
     words = list(takewhile(lambda word: word not in ("(", "="), tokens(sql.lower())))
