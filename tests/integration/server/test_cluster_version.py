@@ -59,6 +59,29 @@ def test_version_rises_by_itself_after_the_rollback_period(monkeypatch):
         assert versions(sim) == {MAX_VERSION}
 
 
+def test_a_former_leader_waits_for_the_whole_period_after_a_rollback_that_it_missed(monkeypatch):
+    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._ROLLBACK_SECONDS", 6.0)
+    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._POLL_SECONDS", 1.0)
+
+    def lead(server):
+        sim.wait(sim.cluster.leader().raft.leadership_transfer(server.id))
+        sim.cluster.run_until(lambda: sim.cluster.leader() is server)
+
+    with scenario() as sim:
+        first, (second, third) = sim.cluster.leader(), followers(sim)
+        sim.cluster.run(2)
+        lead(second)
+        upgrade = report_old_version(sim.gateway(third))
+        sim.cluster.run(8)
+        upgrade()
+        lead(first)
+        sim.cluster.run(4)
+        assert versions(sim) == {1}
+
+        sim.cluster.run(4)
+        assert versions(sim) == {MAX_VERSION}
+
+
 def test_error_names_old_non_voters_and_members_that_are_down():
     with scenario(size=5) as sim:
         old, down, *_ = followers(sim)
