@@ -13,6 +13,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, BinaryIO, NoReturn
@@ -27,12 +28,15 @@ from .database import CHUNK_BYTES
 from .fsm import _MAGIC, SqliteFSM
 from .keys import has_keys
 from .reader import read_only_uri
+from .statements import quote
 from .writer import METADATA
 
 _HEADER_BYTES = 100
 _FORMAT_OFFSET = 18
 _WITHOUT_WAL, _WITH_WAL = b"\1\1", b"\2\2"
 _PAGES_PER_STEP = 1024
+_INSTRUCTIONS_PER_STEP = 100_000
+_MAX_NAMED_TABLES = 3
 _NO_JOURNAL = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF"
 
 
@@ -82,12 +86,63 @@ def open_database(
                     "the import drops the keys of call_once, unless the file is a copy of a member's database that "
                     "has them. A request that is repeated after the import runs again"
                 )
-        if path is None and not needs_version:
+        check_keys = partial(_warn_of_broken_keys, warn, check)
+        if path is None and not needs_version and can_rewind(source):
+            # SQLite cannot read a stream. This copy is gone before the restore needs space, and is optional.
+            with (
+                suppress(Exception),
+                ExitStack() as rewind,
+            ):  # The restore reports what is wrong with the file.
+                rewind.callback(source.seek, source.tell())
+                copy_database(source, directory, check, check_keys).close()
+            check()
             yield source
             return
-        prepare = partial(_settle_version, versions, class_version, warn)
+
+        def prepare(copy: sqlite3.Connection) -> None:
+            _settle_version(versions, class_version, warn, copy)
+            check_keys(copy)
+
         with copy_database(path or source, directory, check, prepare) as copy:
             yield copy
+
+
+def _warn_of_broken_keys(
+    warn: Callable[[str], None], check: Callable[[], None], copy: sqlite3.Connection
+) -> None:
+    """Warn of the foreign keys that the application's connections have not enforced."""
+    findings: list[str] = []
+    copy.set_progress_handler(check, _INSTRUCTIONS_PER_STEP)  # If it raises, SQLite interrupts the statement.
+    with suppress(sqlite3.Error, UnicodeError):  # The restore itself rejects a corrupt file.
+        findings.extend(islice(_broken_keys(copy), _MAX_NAMED_TABLES))
+    copy.set_progress_handler(None, 0)
+    check()
+    if findings:
+        warn(
+            f"the database has broken foreign keys, which can make commands and migrations fail: "
+            f"{'; '.join(findings)}. Run PRAGMA foreign_key_check on the file to find them all, correct them, and "
+            "import it again"
+        )
+
+
+def _broken_keys(copy: sqlite3.Connection) -> Iterator[str]:
+    """Describe the first problem of each table."""
+    tables = copy.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage ORDER BY name")
+    for (table,) in tables.fetchall():
+        try:
+            broken = copy.execute(f"PRAGMA foreign_key_check({quote(table)})").fetchone()
+        except sqlite3.OperationalError as error:
+            code = getattr(error, "sqlite_errorcode", 0)
+            if code == sqlite3.SQLITE_ERROR:  # Usually, a key names no unique column.
+                yield f"the keys of {table!r:.80} cannot be checked: {str(error)!r:.200}"
+            elif (
+                code != sqlite3.SQLITE_ERROR_MISSING_COLLSEQ
+            ):  # ``SqliteFSM.configure`` may define the collation.
+                raise
+        else:
+            if broken is not None:
+                row = "a row" if broken[1] is None else f"row {broken[1]}"
+                yield f"{row} of {table!r:.80} references a missing row of {broken[2]!r:.80}"
 
 
 def _settle_version(
