@@ -6,7 +6,7 @@ import hashlib
 
 import pytest
 
-from pyraft import Config, Configuration, Divergence, Server, Suffrage
+from pyraft import Config, Configuration, Divergence, FSMSnapshot, Server, Suffrage
 from pyraft.core.verification import find_differing
 from pyraft.errors import ConfigError, NotLeaderError, RaftShutdownError, VerificationFailedError
 from pyraft.runtime.limits import Limits
@@ -187,6 +187,33 @@ def test_a_digest_that_raises_or_blocks_leaves_its_member_unchecked(position, ho
         setattr(odd.fsm, hook, lambda: None)
         cluster.run(10)
         assert verify(servers[0]).unchecked == {}
+
+
+@pytest.mark.parametrize(
+    ("timeout", "unchecked", "writes"),
+    [(4.0, True, range(4, 8)), (24.0, False, [20])],
+    ids=["late", "awaited"],
+)
+def test_a_streamed_digest_runs_only_for_as_long_as_the_leader_waits(timeout, unchecked, writes, caplog):
+    written = []
+
+    class Slow(FSMSnapshot):
+        def persist(self, sink):
+            for _ in range(20):
+                cluster.scheduler.sleep(1)
+                written.append(sink.write(b"x"))
+
+    class Streamed(KvFsm):
+        def digest(self):
+            return Slow()
+
+    with SimCluster(3, 1, fsm=Streamed, config=QUICK) as cluster:
+        write(cluster)
+        result = verify(cluster.leader(), timeout)
+        cluster.run(20)
+    assert bool(result.unchecked) == unchecked
+    assert len(written) // 3 in writes
+    assert "failed to compute" not in caplog.text
 
 
 def test_commands_are_applied_while_the_digests_are_computed():
