@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft import Client
+from pyraft.cli.members import _print_verification
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses, free_ports
@@ -207,3 +208,21 @@ def test_the_task_with_outside_effects_holds_the_lock_and_outlasts_an_error(tmp_
         exec(RUN_ALONE, names)
         names["run_alone"]("mail", work)
     assert len(tokens) == 2 and tokens[0] < tokens[1]
+
+
+@pytest.mark.parametrize(("unchecked", "code"), [("n1", 1), ("n10", 0), (None, 0)])
+def test_deploy_fails_if_the_restarted_member_was_not_compared(unchecked, code, capsys):
+    digests = {id: "5e" * 32 for id in ("n1", "n10", "n3") if id != unchecked}
+    reasons = {unchecked: "its digest() did not finish in time"} if unchecked else {}
+    _print_verification(
+        {"outcome": "equal", "index": 7, "digests": digests, "unchecked": reasons, "divergence": None}
+    )
+    table, status = capsys.readouterr().out, json.dumps({"asked": "n1", "members": [{}, {}, {}]})
+    stubs = 'pyraft() { printf %s "$printed"; }; fail() { echo "$1"; exit 1; }\n'
+    ending = (WORKERS / "deploy").read_text().rpartition("wait_until_healthy\n")[2]
+    script = stubs + ending.replace("venv/bin/python", '"$python"')
+    env = os.environ | {"printed": table, "status": status, "python": sys.executable}
+    done = subprocess.run(["sh", "-euc", script], env=env, capture_output=True, text=True)
+
+    assert (done.returncode, "deployed" in done.stdout) == (code, not code), done
+    assert table in done.stdout
