@@ -403,6 +403,8 @@ class ReadIndexThread:
         reads = [read.future for read in self._confirmed if isinstance(read.future, StateRead)]
         self._slow_check_at = now + _SLOW_READ_SECONDS if reads else inf
         for read in reads:
+            if read.is_trial:  # The check for a stalled FSM thread reports it, with advice that fits.
+                continue
             if read.started_at is not None and now - read.started_at >= _SLOW_READ_SECONDS:
                 self._node.log.warning(
                     "the function %s passed to read() has been running for %.0f s and is blocking all "
@@ -437,7 +439,10 @@ class StateRead(RaftFuture[Any]):
     Attributes:
         function: The function's name, for use in messages.
         started_at: The time at which the function was called, or None before that.
+        is_trial: Whether the function is the trial of a migration, and not a read of the application.
     """
+
+    is_trial = False
 
     def __init__(self, runtime: Runtime, runner: FsmRunner, fsm: FSM, function: Callable[..., Any]) -> None:
         """Validate ``function`` and bind it to ``fsm``.

@@ -281,3 +281,33 @@ def test_a_failed_migration_of_a_database_shows_in_the_status(tmp_path, capsys, 
         client.call(UniqueRows.clear).result()
         eventually(lambda: client.call(UniqueRows.is_ready).exception() is None, "the state is migrated")
         assert send_http(servers[2], "GET", "/v1/status").json["class_version"] == 2
+
+
+def test_a_slow_trial_does_not_get_the_advice_for_a_slow_read_function(sim, monkeypatch, caplog):
+    monkeypatch.setattr("pyraft.core.read_index._SLOW_READ_SECONDS", 0.1)
+    sim.wait(sim.start_trial(1))
+    assert "Copy the data" not in caplog.text
+
+    raft = sim.cluster.leader().raft
+    sim.wait(raft.read(lambda: raft._runtime.signal().wait(1)))
+    assert "Copy the data" in caplog.text
+
+
+def test_the_error_does_not_blame_migrate_for_the_check_of_foreign_keys(tmp_path):
+    class Blog(SqliteFSM):
+        schema = "CREATE TABLE posts (id INTEGER PRIMARY KEY); CREATE TABLE comments (post REFERENCES posts)"
+
+        @command
+        def post(self):
+            self.db.execute("INSERT INTO posts DEFAULT VALUES")
+
+    class Broken(Blog, version=2, previous=Blog, compatible_with=1):
+        def migrate(self, old):
+            self.db.execute("INSERT INTO comments VALUES (7)")
+
+    with running(tmp_path, 1, fsm=Broken(), hold_migrations=True) as [server]:
+        with server.client(timeout=WAIT_TIMEOUT) as client:
+            client.call(Blog.post).result()
+        response = send_http(server, "POST", "/v1/migrate")
+    assert response.status == 409
+    assert b"the trial failed with IntegrityError('the check of foreign keys" in response.body

@@ -100,7 +100,7 @@ def test_failing_migration_stops_the_server():
         def migrate(self, old):
             raise KeyError("typo")
 
-    assert_stops(Broken(), "Broken.migrate failed.*typo", LOG)
+    assert_stops(Broken(), "migration to version 2 of Broken failed.*typo", LOG)
 
 
 def test_released_log_and_snapshot_are_migrated():
