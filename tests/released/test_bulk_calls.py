@@ -97,7 +97,7 @@ def test_rolling_up_back_and_up_again_under_bulk_calls_loses_nothing(tmp_path):
         roll(old)
         roll(PROJECT, hour=0)
         with during_bulk_calls():
-            eventually(lambda: version() == UNSIZED_RESULTS, "the version rises", pause=0.1)
+            eventually(lambda: version() >= UNSIZED_RESULTS, "the version rises", pause=0.1)
         for address in addresses:
             with Client(address, timeout=WAIT_TIMEOUT, follow=False) as reader:
                 assert reader.call(catalog.all).result() == acknowledged

@@ -1,0 +1,108 @@
+"""Nothing in ``configure`` writes to an existing database, and a harmless one keeps working."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from pyraft import command
+from pyraft.store import SqliteFSM
+
+pytestmark = pytest.mark.version_dependent
+
+HEADER = ("application_id", "default_cache_size", "schema_version", "user_version", "page_count")
+
+
+class Bookings(SqliteFSM):
+    schema = """
+        CREATE TABLE bookings (day TEXT CHECK (date(day) IS day));
+        CREATE INDEX by_month ON bookings (strftime('%m', day));
+        CREATE TABLE rooms (name TEXT);
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500)
+        INSERT INTO bookings SELECT date('2024-01-01', i || ' days') FROM n;
+    """
+
+    def __init__(self, *statements):
+        self.statements = statements
+
+    def configure(self, connection):
+        for sql in self.statements:
+            connection.execute(sql).fetchall()
+
+    @command
+    def run(self, sql: str) -> None:
+        self.db.execute(sql)
+
+
+def opened(directory, *statements):
+    fsm = Bookings(*statements)
+    fsm.open(str(directory))
+    return closing(fsm)
+
+
+def contents(fsm):
+    queries = [*(f"PRAGMA {name}" for name in HEADER), "SELECT name FROM sqlite_master"]
+    return [fsm.reader().execute(sql).fetchall() for sql in queries]
+
+
+@pytest.mark.parametrize(
+    "pragma",
+    [
+        "optimize",
+        "main.OPTIMIZE = 0x10002",
+        "incremental_vacuum",
+        "application_id = 7",
+        "default_cache_size = 7",
+        "schema_version = 77",
+    ],
+)
+def test_pragma_that_would_write_is_skipped_with_a_warning(tmp_path, caplog, pragma):
+    with opened(tmp_path, "PRAGMA auto_vacuum = INCREMENTAL") as fsm:
+        fsm.run("CREATE TABLE freed AS SELECT zeroblob(50000)")
+        fsm.run("DROP TABLE freed")
+        before = contents(fsm)
+    query = (
+        "SELECT count(*) FROM bookings WHERE strftime('%m', day) = '05'"  # It makes the table a candidate.
+    )
+    with opened(tmp_path, query, f"PRAGMA {pragma}") as fsm:
+        assert contents(fsm) == before
+    assert caplog.text.count("skipped PRAGMA") == 1
+
+
+def test_new_database_gets_no_statistics_but_keeps_its_application_id(tmp_path):
+    with opened(tmp_path, "PRAGMA optimize = 0x10002", "PRAGMA application_id = 7") as fsm:
+        assert (
+            not fsm.reader().execute("SELECT 1 FROM sqlite_master WHERE name LIKE 'sqlite_stat%'").fetchall()
+        )
+        assert fsm.reader().execute("PRAGMA application_id").fetchall() == [(7,)]
+
+
+def test_harmless_pragmas_take_effect_without_a_warning(tmp_path, caplog):
+    for _ in range(2):
+        with opened(
+            tmp_path, "PRAGMA cache_size = 123", "PRAGMA application_id", "PRAGMA auto_vacuum = FULL"
+        ) as fsm:
+            assert fsm.reader().execute("PRAGMA cache_size").fetchall() == [(123,)]
+            assert fsm.reader().execute("PRAGMA auto_vacuum").fetchall() == [(1,)]
+    assert caplog.text == ""
+
+
+@pytest.mark.parametrize("pragma", ["optimize", "application_id = 7", "journal_mode = OFF"])
+def test_command_is_not_advised_to_move_such_a_pragma_to_configure(tmp_path, pragma):
+    with opened(tmp_path) as fsm, pytest.raises(sqlite3.NotSupportedError) as caught:
+        fsm.run(f"PRAGMA {pragma}")
+    assert "configure" not in str(caught.value)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_date_functions_work_in_an_untrusted_schema(tmp_path, is_new):
+    if not is_new:
+        with opened(tmp_path):
+            pass
+    with opened(tmp_path, "PRAGMA trusted_schema = OFF") as fsm:
+        for sql in "ALTER TABLE rooms ADD floor", "INSERT INTO bookings VALUES ('2024-05-01')":
+            fsm.run(sql)
+        with pytest.raises(sqlite3.IntegrityError):
+            fsm.run("INSERT INTO bookings VALUES ('May 1')")

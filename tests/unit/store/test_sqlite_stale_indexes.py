@@ -1,0 +1,154 @@
+"""Members repair an index whose expression has changed its value, and stay equal to those that need no repair."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from pyraft import command, command_context
+from pyraft.store import SqliteFSM
+from tests.support.sqlite_members import Member
+
+pytestmark = pytest.mark.version_dependent
+
+REPAIR = "rebuilding all indexes"
+DELETE = "DELETE FROM prices WHERE id = 2"
+UNDONE = "INSERT OR ROLLBACK INTO prices VALUES (1, 0)"
+
+
+class Prices(SqliteFSM):
+    """Its function ``gross`` stands for one that an upgrade of SQLite has changed for even numbers.
+
+    A recent SQLite finds a stale entry of ``by_gross`` by itself, but not one that the partial index lacks.
+    """
+
+    schema = """
+        CREATE TABLE prices (id INTEGER PRIMARY KEY, net);
+        CREATE INDEX by_gross ON prices (gross(net));
+        CREATE INDEX rounded ON prices (net) WHERE gross(net) % 10 = 0;
+        CREATE TABLE audit (note);
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20)
+        INSERT INTO prices SELECT i, i FROM n;
+    """
+
+    def __init__(self, is_upgraded=True):
+        self.gross = (lambda net: net * 10) if is_upgraded else (lambda net: net * 10 + 1 - net % 2)
+
+    def configure(self, connection):
+        connection.create_function("gross", 1, self.gross, deterministic=True)
+
+    @command
+    def run(self, sql: str, catches: bool = False) -> list:
+        note = f"{command_context().uuid4()} {command_context().now}"
+        self.db.execute("INSERT INTO audit VALUES (?)", [note])
+        try:
+            return [note, self.db.execute(sql).rowcount]
+        except sqlite3.Error:
+            if not catches:
+                raise
+            return [note, None]
+
+    def session_ended(self, session, log):
+        self.db.execute("INSERT INTO audit VALUES (?)", [session])
+        self.db.execute("DELETE FROM prices WHERE id = 4")
+
+
+class Pruned(Prices, version=2, previous=Prices):
+    def migrate(self, old):
+        self.db.execute("INSERT INTO audit VALUES (?)", [str(command_context().uuid4())])
+        self.db.execute(DELETE)
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Return a function that starts a member of the new version, which may have been created by the old one."""
+    with ExitStack() as stack:
+
+        def start(name, *, is_stale, cls=Prices, before=()):
+            member = stack.enter_context(closing(Member(tmp_path / name, Prices(is_upgraded=not is_stale))))
+            for sql in before:
+                member.call(Prices.run, sql)
+            member.restart(cls())
+            return member
+
+        yield start
+
+
+def is_whole(member):
+    return member.rows("PRAGMA integrity_check") == [("ok",)]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_stale_and_fresh_members_agree_in_any_batches(start, caplog, seed):
+    rng = random.Random(seed)
+    fresh, *stale = (start(name, is_stale=name != "fresh") for name in ("fresh", "single", "whole", "mixed"))
+    choices = [
+        "DELETE FROM prices WHERE id = {}",
+        "UPDATE prices SET net = net + 100 WHERE id = {}",
+        "REPLACE INTO prices VALUES ({}, 7)",
+        "INSERT INTO prices (net) VALUES ({})",
+        UNDONE,
+    ]
+    calls = [(rng.choice(choices).format(rng.randint(2, 20)), rng.random() < 0.3) for _ in range(15)]
+    for call in [*calls, ("DELETE FROM prices WHERE id > 1", False), (UNDONE, False)]:
+        expected = fresh.call(Prices.run, *call)
+        assert [member.call(Prices.run, *call) for member in stale] == [expected] * 3
+        stale[0].commit()
+        if rng.random() < 0.3:
+            stale[2].commit()
+    assert {member.digest() for member in stale} == {fresh.digest()}
+    assert all(map(is_whole, stale))
+    assert caplog.text.count(REPAIR) == 3
+
+
+@pytest.mark.parametrize("step", ["migrate", "try_migration", "end_a_session"])
+def test_migration_trial_and_hook_repair_the_index_too(start, caplog, step):
+    fresh, stale = start("fresh", is_stale=False, cls=Pruned), start("stale", is_stale=True, cls=Pruned)
+    getattr(fresh, step)()
+    assert REPAIR not in caplog.text
+    getattr(stale, step)()
+    assert stale.digest() == fresh.digest()
+    assert len(stale.rows("SELECT * FROM prices")) == (20 if step == "try_migration" else 19)
+    assert is_whole(stale)
+
+
+def test_direct_call_in_a_unit_test_repairs_the_index(tmp_path):
+    with closing(Prices(is_upgraded=False)) as old:
+        old.open(str(tmp_path))
+    with closing(Prices()) as new:
+        new.open(str(tmp_path))
+        assert new.run(DELETE)[1] == 1
+        assert len(new.reader().execute("SELECT * FROM audit").fetchall()) == 1
+
+
+def test_index_that_cannot_be_rebuilt_does_not_block_the_repair_of_others(start, caplog):
+    before = [
+        "CREATE TABLE codes (code)",
+        "CREATE UNIQUE INDEX a_unique ON codes (code > 0) WHERE gross(code) % 10 = 0",
+        "INSERT INTO codes VALUES (1), (2)",
+    ]
+    member = start("stale", is_stale=True, before=before)
+    assert member.call(Prices.run, DELETE) and member.rows("SELECT * FROM prices WHERE id = 2") == []
+    assert "failed to rebuild the index a_unique" in caplog.text
+    with pytest.raises(sqlite3.DatabaseError, match="malformed"):
+        member.call(Prices.run, "DELETE FROM codes WHERE rowid = 2")
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_damaged_table_still_stops_its_member(start, is_stale):
+    member = start("damaged", is_stale=is_stale, before=["CREATE TABLE other AS SELECT 1 AS a"])
+    [(page,)] = member.rows("SELECT rootpage FROM sqlite_master WHERE name = 'other'")
+    member.close()
+    directory = Path(member.directory)
+    with (directory / (directory / "CURRENT").read_text().strip()).open("r+b") as file:
+        file.seek((page - 1) * 4096)
+        file.write(b"\xff")
+    member.open(Prices())
+    with pytest.raises(sqlite3.DatabaseError, match="malformed"):
+        member.call(Prices.run, DELETE if is_stale else "DELETE FROM other WHERE a = 1")
+    with pytest.raises(sqlite3.DatabaseError, match="malformed"):
+        member.commit()
