@@ -89,10 +89,8 @@ def open_database(
         check_keys = partial(_warn_of_broken_keys, warn, check)
         if path is None and not needs_version and can_rewind(source):
             # SQLite cannot read a stream. This copy is gone before the restore needs space, and is optional.
-            with (
-                suppress(Exception),
-                ExitStack() as rewind,
-            ):  # The restore reports what is wrong with the file.
+            # The restore reports whatever is wrong with the file.
+            with suppress(Exception), ExitStack() as rewind:
                 rewind.callback(source.seek, source.tell())
                 copy_database(source, directory, check, check_keys).close()
             check()
@@ -119,7 +117,7 @@ def _warn_of_broken_keys(
     check()
     if findings:
         warn(
-            f"the database has broken foreign keys, which can make commands and migrations fail: "
+            "the database has broken foreign keys, which can make commands and migrations fail: "
             f"{'; '.join(findings)}. Run PRAGMA foreign_key_check on the file to find them all, correct them, and "
             "import it again"
         )
@@ -135,9 +133,7 @@ def _broken_keys(copy: sqlite3.Connection) -> Iterator[str]:
             code = getattr(error, "sqlite_errorcode", 0)
             if code == sqlite3.SQLITE_ERROR:  # Usually, a key names no unique column.
                 yield f"the keys of {table!r:.80} cannot be checked: {str(error)!r:.200}"
-            elif (
-                code != sqlite3.SQLITE_ERROR_MISSING_COLLSEQ
-            ):  # ``SqliteFSM.configure`` may define the collation.
+            elif code != sqlite3.SQLITE_ERROR_MISSING_COLLSEQ:  # ``configure`` may define the collation.
                 raise
         else:
             if broken is not None:

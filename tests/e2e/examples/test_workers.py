@@ -16,6 +16,7 @@ import pytest
 
 from pyraft import Client
 from pyraft.cli.members import _print_verification
+from pyraft.core.verification import _OTHER_SCHEMA, _TOO_SLOW
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses, free_ports
@@ -210,10 +211,13 @@ def test_the_task_with_outside_effects_holds_the_lock_and_outlasts_an_error(tmp_
     assert len(tokens) == 2 and tokens[0] < tokens[1]
 
 
-@pytest.mark.parametrize(("unchecked", "code"), [("n1", 1), ("n10", 0), (None, 0)])
-def test_deploy_fails_if_the_restarted_member_was_not_compared(unchecked, code, capsys):
+@pytest.mark.parametrize(
+    ("unchecked", "reason", "code"),
+    [("n1", _TOO_SLOW, 1), ("n1", _OTHER_SCHEMA, 0), ("n10", _TOO_SLOW, 0), (None, None, 0)],
+)
+def test_deploy_fails_if_the_restarted_member_was_not_compared(unchecked, reason, code, capsys):
     digests = {id: "5e" * 32 for id in ("n1", "n10", "n3") if id != unchecked}
-    reasons = {unchecked: "its digest() did not finish in time"} if unchecked else {}
+    reasons = {unchecked: reason} if unchecked else {}
     _print_verification(
         {"outcome": "equal", "index": 7, "digests": digests, "unchecked": reasons, "divergence": None}
     )
