@@ -191,6 +191,12 @@ def test_kind_of_a_failed_command_is_compared(tmp_path):
     refusal(failing("Full"), VOTES, tmp_path)
 
 
+def test_old_database_must_load_even_if_every_digest_is_equal(tmp_path):
+    cls, calls = ledger()
+    record(cls, calls, tmp_path)
+    assert "does not load" in refusal(edited(cls, restore=lambda self, source: 1 / 0), calls, tmp_path)
+
+
 def test_unused_attribute_and_field_are_no_difference(tmp_path):
     record(*library(), tmp_path)
     check_release(*library(has_extras=True), tmp_path)
