@@ -77,6 +77,7 @@ BREAKING = [
     "UPDATE orders SET item = 99; ALTER TABLE orders RENAME item TO product",
     "UPDATE orders SET item = 99; ALTER TABLE orders RENAME TO sales",
     "DELETE FROM sizes; ALTER TABLE sizes RENAME TO formats",
+    "DELETE FROM sizes; ALTER TABLE notes RENAME TO texts; ALTER TABLE sizes RENAME TO notes",
     "ALTER TABLE orders ADD other DEFAULT 99 REFERENCES items",
     "CREATE TABLE gifts (item REFERENCES items); INSERT INTO gifts VALUES (99); ALTER TABLE gifts RENAME TO presents",
     "CREATE TABLE gifts (item REFERENCES items (price))",
@@ -154,6 +155,12 @@ def test_old_orphan_blocks_an_unrelated_migration_only_while_older_members_may_r
     with start(tmp_path, version, has_orphan=True) as member:
         passed = [script for script in HARMLESS_FOR_ORDERS if passes_trial(member, script)]
         assert passed == (HARMLESS_FOR_ORDERS if version == NARROW_KEY_CHECKS else [])
+
+
+def test_nothing_is_checked_if_the_application_has_turned_the_keys_off(tmp_path, monkeypatch):
+    monkeypatch.setattr(Migrated, "configure", Unenforced.configure, raising=False)
+    with start(tmp_path) as member:
+        assert passes_trial(member, "DELETE FROM items")
 
 
 def test_entry_decides_as_its_trial_does(tmp_path):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import random
 import sqlite3
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
 from pyraft import command, command_context
+from pyraft.fsm import UpdateNeededError
 from pyraft.store import SqliteFSM
 from tests.support.sqlite_members import Member
 
@@ -18,6 +19,11 @@ pytestmark = pytest.mark.version_dependent
 REPAIR = "rebuilding all indexes"
 DELETE = "DELETE FROM prices WHERE id = 2"
 UNDONE = "INSERT OR ROLLBACK INTO prices VALUES (1, 0)"
+NOT_UNIQUE_LATER = [
+    "CREATE TABLE codes (code)",
+    "CREATE UNIQUE INDEX a_unique ON codes (code > 0) WHERE gross(code) % 10 = 0",
+    "INSERT INTO codes VALUES (1), (2)",
+]
 
 
 class Prices(SqliteFSM):
@@ -34,6 +40,8 @@ class Prices(SqliteFSM):
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20)
         INSERT INTO prices SELECT i, i FROM n;
     """
+
+    ignored_by_hook = ()
 
     def __init__(self, is_upgraded=True):
         self.gross = (lambda net: net * 10) if is_upgraded else (lambda net: net * 10 + 1 - net % 2)
@@ -54,7 +62,8 @@ class Prices(SqliteFSM):
 
     def session_ended(self, session, log):
         self.db.execute("INSERT INTO audit VALUES (?)", [session])
-        self.db.execute("DELETE FROM prices WHERE id = 4")
+        with suppress(*self.ignored_by_hook):
+            self.db.execute("DELETE FROM prices WHERE id = 4")
 
 
 class Pruned(Prices, version=2, previous=Prices):
@@ -116,6 +125,22 @@ def test_migration_trial_and_hook_repair_the_index_too(start, caplog, step):
     assert is_whole(stale)
 
 
+def test_hook_that_catches_the_error_is_repeated_too(start, monkeypatch):
+    monkeypatch.setattr(Prices, "ignored_by_hook", [sqlite3.Error])
+    member = start("stale", is_stale=True)
+    member.end_a_session()
+    assert member.rows("SELECT count(*) FROM prices UNION ALL SELECT count(*) FROM audit") == [(19,), (1,)]
+
+
+def test_repeated_command_stores_its_time(start):
+    clocks = set()
+    for member in start("fresh", is_stale=False), start("stale", is_stale=True):
+        member.call(Prices.run, DELETE)
+        member.restart()
+        clocks.add(member.fsm._replicated.clock)
+    assert len(clocks) == 1
+
+
 def test_direct_call_in_a_unit_test_repairs_the_index(tmp_path):
     with closing(Prices(is_upgraded=False)) as old:
         old.open(str(tmp_path))
@@ -125,13 +150,19 @@ def test_direct_call_in_a_unit_test_repairs_the_index(tmp_path):
         assert len(new.reader().execute("SELECT * FROM audit").fetchall()) == 1
 
 
+def test_trial_that_fails_after_the_repair_does_not_stop_the_member(start, monkeypatch):
+    monkeypatch.setattr(
+        Pruned, "migrate", lambda self, old: self.db.execute("DELETE FROM codes WHERE code = 2")
+    )
+    member = start("stale", is_stale=True, cls=Pruned, before=NOT_UNIQUE_LATER)
+    with pytest.raises(UpdateNeededError, match="malformed"):
+        member.try_migration()
+    member.call(Prices.run, DELETE)
+    assert len(member.rows("SELECT * FROM prices")) == 19
+
+
 def test_index_that_cannot_be_rebuilt_does_not_block_the_repair_of_others(start, caplog):
-    before = [
-        "CREATE TABLE codes (code)",
-        "CREATE UNIQUE INDEX a_unique ON codes (code > 0) WHERE gross(code) % 10 = 0",
-        "INSERT INTO codes VALUES (1), (2)",
-    ]
-    member = start("stale", is_stale=True, before=before)
+    member = start("stale", is_stale=True, before=NOT_UNIQUE_LATER)
     assert member.call(Prices.run, DELETE) and member.rows("SELECT * FROM prices WHERE id = 2") == []
     assert "failed to rebuild the index a_unique" in caplog.text
     with pytest.raises(sqlite3.DatabaseError, match="malformed"):
