@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import defaultdict
+from itertools import count
 
 from .statements import alteration_of, quote
 
@@ -19,6 +20,7 @@ _UNIQUE_INDEXES = """
     SELECT i.name FROM sqlite_master t, pragma_index_list(t.name) i WHERE t.type = 'table' AND t.rootpage AND i."unique"
 """
 _FAILED = "the check of foreign keys after the migration failed"
+_runs = count()
 
 
 class MigrationChanges:
@@ -26,6 +28,7 @@ class MigrationChanges:
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         """Start from the current schema."""
+        self._comment = f"/* migration {next(_runs)} */"
         self._old_tables = {name.lower() for name, _ in _definitions(cursor, "table")}
         self._unique_indexes = {name.lower() for (name,) in cursor.execute(_UNIQUE_INDEXES)}
         # REPLACE makes an insert or an update delete rows, which the authorizer does not report. It may be in a
@@ -38,6 +41,13 @@ class MigrationChanges:
         self._inserted: set[str] = set()
         self._deleted: set[str] = set()  # Also the tables that have lost a unique index.
         self._updated: defaultdict[str, set[str]] = defaultdict(set)
+
+    def uncached(self, sql: str) -> str:
+        """Return a text for ``sql`` that ``sqlite3`` has not compiled before this migration.
+
+        The authorizer runs only during a compilation, so the checked keys would otherwise depend on the cache.
+        """
+        return self._comment + sql
 
     def record(self, action: int, first: str, second: str, sql: str) -> None:
         """Record a call of the authorizer for the statement ``sql``."""
@@ -69,14 +79,14 @@ class MigrationChanges:
         suspects = defaultdict(set)
         existing = {name.lower() for name, _ in _definitions(cursor, "table")}
         changed = self._rebuilt | (existing - self._old_tables)
-        for name, id, parent, column, parent_column in cursor.execute(_KEYS).fetchall():
-            child, parent = name.lower(), parent.lower()
+        for name, id, parent_name, column, parent_column in cursor.execute(_KEYS).fetchall():
+            child, parent = name.lower(), parent_name.lower()
             if (
                 not changed.isdisjoint((child, parent))
                 or child in self._inserted
                 or self._may_lose_rows(parent)
-                or self._may_update(cursor, child, column)
-                or self._may_update(cursor, parent, parent_column)
+                or self._may_update(cursor, name, column)
+                or self._may_update(cursor, parent_name, parent_column)
             ):
                 suspects[name].add(id)
         return suspects
@@ -86,8 +96,11 @@ class MigrationChanges:
         return table in self._deleted or (is_written and (self._may_replace or table in self._replacing))
 
     def _may_update(self, cursor: sqlite3.Cursor, table: str, column: str | None) -> bool:
-        """Return whether ``column`` may have new values. None stands for the primary key."""
-        if not (updated := self._updated.get(table)):
+        """Return whether ``column`` may have new values. None stands for the primary key.
+
+        ``table`` keeps its case, because SQLite ignores only that of ASCII letters.
+        """
+        if not (updated := self._updated.get(table.lower())):
             return False
         columns = cursor.execute("SELECT name, pk, hidden FROM pragma_table_xinfo(?)", (table,)).fetchall()
         return any(

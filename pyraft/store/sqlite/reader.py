@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -39,10 +40,11 @@ class _Cursor(sqlite3.Cursor):
 
 
 def _reject_write(method: Callable[..., Any], *arguments: Any) -> Any:
+    handled = sys.exception()
     try:
         return method(*arguments)
     except sqlite3.Error as error:
-        if (hidden := binding_error(error)) is not None:
+        if (hidden := binding_error(error, handled)) is not None:
             raise hidden from None
         if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_READONLY:
             raise

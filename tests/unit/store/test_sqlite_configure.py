@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from pyraft import command
+from pyraft import ConfigError, command
 from pyraft.store import SqliteFSM
 
 pytestmark = pytest.mark.version_dependent
@@ -43,7 +43,11 @@ def opened(directory, *statements):
 
 
 def contents(fsm):
-    queries = [*(f"PRAGMA {name}" for name in HEADER), "SELECT name FROM sqlite_master"]
+    queries = [
+        *(f"PRAGMA {name}" for name in HEADER),
+        "SELECT name FROM sqlite_master",
+        "SELECT * FROM rooms",
+    ]
     return [fsm.reader().execute(sql).fetchall() for sql in queries]
 
 
@@ -69,6 +73,34 @@ def test_pragma_that_would_write_is_skipped_with_a_warning(tmp_path, caplog, pra
     with opened(tmp_path, query, f"PRAGMA {pragma}") as fsm:
         assert contents(fsm) == before
     assert caplog.text.count("skipped PRAGMA") == 1
+
+
+@pytest.mark.parametrize("write", ["INSERT INTO rooms VALUES (1)", "ANALYZE", "PRAGMA\nuser_version = 5"])
+def test_write_is_never_committed(tmp_path, caplog, write):
+    with opened(tmp_path) as fsm:
+        before = contents(fsm)
+    with pytest.raises(ConfigError):
+        opened(tmp_path, write)
+    with opened(tmp_path, write, "COMMIT"):
+        assert "skipped COMMIT" in caplog.text
+    with opened(tmp_path) as fsm:
+        assert contents(fsm) == before
+
+
+def test_own_authorizer_neither_replaces_the_guard_nor_is_lost(tmp_path, monkeypatch):
+    def configure(self, connection):
+        connection.set_authorizer(lambda action, name, *_: sqlite3.SQLITE_IGNORE * (name == "cache_size"))
+        connection.execute("PRAGMA application_id = 7")
+        assert connection.execute("PRAGMA cache_size").fetchall() == []
+
+    with opened(tmp_path) as fsm:
+        before = contents(fsm)
+    with monkeypatch.context() as patch:
+        patch.setattr(Bookings, "configure", configure)
+        with opened(tmp_path):
+            pass
+    with opened(tmp_path) as fsm:
+        assert contents(fsm) == before
 
 
 def test_new_database_gets_no_statistics_but_keeps_its_application_id(tmp_path):

@@ -29,6 +29,8 @@ SCHEMA = """
     CREATE TABLE details (id INTEGER PRIMARY KEY REFERENCES items, base, item AS (base + 1) REFERENCES items);
     CREATE TABLE nodes (id INTEGER PRIMARY KEY, parent REFERENCES nodes);
     CREATE TABLE notes (text);
+    CREATE TABLE Übersicht (item REFERENCES items);
+    INSERT INTO Übersicht VALUES (NULL);
     CREATE VIEW names AS SELECT id, name FROM items;
     CREATE TRIGGER removing INSTEAD OF DELETE ON names BEGIN DELETE FROM items WHERE id = old.id; END;
     INSERT INTO items VALUES (1, 'a', 'tea', 5), (2, 'b', 'jam', 6), (3, 'c', 'rye', 7);
@@ -72,6 +74,7 @@ BREAKING = [
     "UPDATE items SET Code = 'z' WHERE id = 2",
     "UPDATE items SET price = 70 WHERE id = 3",
     "UPDATE orders SET item = 99",
+    "UPDATE Übersicht SET item = 99",
     "UPDATE details SET oid = 99",
     "UPDATE details SET base = 98",
     "UPDATE orders SET item = 99; ALTER TABLE orders RENAME item TO product",
@@ -155,6 +158,37 @@ def test_old_orphan_blocks_an_unrelated_migration_only_while_older_members_may_r
     with start(tmp_path, version, has_orphan=True) as member:
         passed = [script for script in HARMLESS_FOR_ORDERS if passes_trial(member, script)]
         assert passed == (HARMLESS_FOR_ORDERS if version == NARROW_KEY_CHECKS else [])
+
+
+@pytest.mark.parametrize(
+    ("sql", "rows"),
+    [
+        ("REPLACE INTO items (id, name) VALUES (8, ?)", [["tea"]]),
+        ("INSERT INTO orders (item) VALUES (?)", []),
+    ],
+)
+def test_checked_keys_do_not_depend_on_the_cache_of_statements(tmp_path, monkeypatch, sql, rows):
+    def parameters(db):
+        db.execute("SELECT 1").fetchall()
+        yield from rows
+
+    monkeypatch.setattr(Migrated, "migrate", lambda self, old: self.db.executemany(sql, parameters(self.db)))
+    with start(tmp_path, has_orphan=not rows) as member:
+        assert [passes_trial(member), passes_trial(member)] == [False, False]
+
+
+def test_migration_stores_the_same_schema_at_either_version(tmp_path):
+    digests = set()
+    for version in NARROW_KEY_CHECKS - 1, NARROW_KEY_CHECKS:
+        with start(tmp_path / str(version), version) as member:
+            member.fsm.scripts = [
+                *HARMLESS_FOR_ORDERS,
+                "CREATE VIEW one AS SELECT 1",
+                BREAKING[-1].rpartition("; ")[0],
+            ]
+            member.migrate()
+            digests.add(tuple(member.rows("SELECT sql FROM sqlite_master")))
+    assert len(digests) == 1
 
 
 def test_nothing_is_checked_if_the_application_has_turned_the_keys_off(tmp_path, monkeypatch):

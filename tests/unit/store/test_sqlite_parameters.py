@@ -76,7 +76,8 @@ class Machine(SqliteFSM):
     def step_handle(self, steps):
         try:
             raise OverflowError("the application's own")
-        except OverflowError:
+        except OverflowError as error:
+            error.__traceback__ = None  # As with except* on Python 3.11.
             return self.steps(steps)
 
     def step_call(self, steps):

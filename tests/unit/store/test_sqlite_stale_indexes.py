@@ -122,7 +122,21 @@ def test_migration_trial_and_hook_repair_the_index_too(start, caplog, step):
     getattr(stale, step)()
     assert stale.digest() == fresh.digest()
     assert len(stale.rows("SELECT * FROM prices")) == (20 if step == "try_migration" else 19)
-    assert is_whole(stale)
+    assert is_whole(stale) is (step != "try_migration")  # Members run a trial at different log indexes.
+
+
+def test_entry_that_a_partial_index_has_kept_for_a_deleted_row_is_repaired(start):
+    before = [
+        "CREATE INDEX odd ON prices (-net) WHERE gross(net) % 10 = 1",
+        "DROP INDEX by_gross",
+        "DROP INDEX rounded",
+    ]
+    member = start("stale", is_stale=True, before=before)
+    member.call(Prices.run, DELETE)
+    member.call(
+        Prices.run, "INSERT INTO audit SELECT net FROM prices INDEXED BY odd WHERE gross(net) % 10 = 1"
+    )
+    assert is_whole(member)
 
 
 def test_hook_that_catches_the_error_is_repeated_too(start, monkeypatch):
