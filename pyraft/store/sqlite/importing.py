@@ -118,8 +118,8 @@ def _warn_of_broken_keys(
     if findings:
         warn(
             "the database has broken foreign keys, which can make commands and migrations fail: "
-            f"{'; '.join(findings)}. Run PRAGMA foreign_key_check on the file to find them all, correct them, and "
-            "import it again"
+            f"{'; '.join(findings)}. Run PRAGMA foreign_key_check on the file to find them all. Correct them with a "
+            "command or, if nothing has been written since, import a corrected file"
         )
 
 
