@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from pyraft import Configuration, RaftFuture
+from pyraft import ConfigError, Configuration, RaftFuture, UnsupportedProtocolError
 from pyraft.client import session
 from pyraft.runtime import ThreadRuntime
 from pyraft.server import Server
@@ -42,13 +42,22 @@ def client_at(version, tmp_path, monkeypatch):
         assert server.fsm.cluster_version == version
 
 
+@contextmanager
+def held_back(client):
+    """Queue the commands of the block before the first is sent."""
+    sender = client._context.session
+    sender._task = object()
+    try:
+        yield
+    finally:
+        sender._task = None
+        sender.start()
+
+
 def send_in_bulk(client, command, count):
     """Queue all commands before the first is sent, and return their futures once they are done."""
-    sender = client._context.session
-    sender._task, start = object(), sender.start
-    futures = [client.apply(command) for _ in range(count)]
-    sender._task = None
-    start()
+    with held_back(client):
+        futures = [client.apply(command) for _ in range(count)]
     for future in futures:
         future.exception()
     return futures
@@ -77,6 +86,23 @@ def test_leader_appends_only_the_commands_whose_results_should_fit_in_a_response
         futures = send_in_bulk(client, b"long40000", 200)
     assert [len(future.result()) for future in futures] == [40_000] * 200
     assert (max(state.sizes.values()), len(state.entries)) == (26, 200)
+
+
+@pytest.mark.parametrize("fault", ["invalid", "without a store"])
+def test_rejected_command_beyond_the_part_that_is_appended_fails_alone(fault, tmp_path, monkeypatch):
+    def check_request(_, command):
+        if command == b"invalid":
+            raise ConfigError("not a call")
+
+    monkeypatch.setattr("pyraft.server.gateway.sessions.check_request", check_request)
+    with client_at(UNSIZED_RESULTS, tmp_path, monkeypatch) as (client, state):
+        with held_back(client):
+            futures = [client.apply(b"long40000") for _ in range(75)]
+            rejected = client.apply(b"invalid") if fault == "invalid" else client.put("key", b"1")
+            futures += [client.apply(b"long40000") for _ in range(5)]
+        assert isinstance(rejected.exception(), ConfigError | UnsupportedProtocolError)
+        assert [future.exception() for future in futures] == [None] * 80
+    assert len(state.entries) == 80
 
 
 def test_results_of_a_batch_are_freed_without_the_garbage_collector():
