@@ -15,6 +15,8 @@ class ThreadStatus:
 
     Attributes:
         is_busy: Whether the thread is handling an event.
+        is_restoring: Whether that event is a restore, which may rightly take minutes without visible progress.
+        is_migrating: The same for a migration or its trial.
         applying: The entries that are being applied.
         steps: A count of the progress that the applied index does not show.
         stopping: Whether nothing more may be applied.
@@ -28,6 +30,8 @@ class ThreadStatus:
         self._applied = applied
         self.user_code = user_code
         self.is_busy = False
+        self.is_restoring = False
+        self.is_migrating = False
         self.applying: Sequence[Log] = ()
         self.steps = 0
         self._started_index = 0  # the first command of the latest call of a batching or on-disk FSM
@@ -55,6 +59,9 @@ class ThreadStatus:
 
     def step(self) -> None:
         self.steps += 1
+
+    def set_migrating(self, is_running: bool) -> None:
+        self.is_migrating = is_running
 
     def start_call_at(self, index: int) -> None:
         self._started_index = index

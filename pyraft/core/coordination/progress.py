@@ -23,8 +23,6 @@ _PERSIST_STALL_SAMPLES = 60
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)\n(?:    (.{1,200}))?', re.MULTILINE)
 _MAX_FRAMES = 6
-_LONG_OPERATIONS = {"restore": "restore", "run_staged_restore": "restore", "_migrate": "migration"}
-"""pyraft's functions that may rightly take minutes without visible progress, and their names in a message."""
 
 
 class ProgressMonitor:
@@ -86,10 +84,12 @@ class ProgressMonitor:
         self._fsm_samples = (self._fsm_samples if position == self._fsm_position else 0) + has_work
         self._fsm_position = position
         if self._fsm_samples > _STALL_SAMPLES:
-            trace = self._read(stack)
+            operation = (
+                "restore" if fsm.status.is_restoring else "migration" if fsm.status.is_migrating else None
+            )
             self._fsm_problem = (
                 f"the state machine has made no progress for {(self._fsm_samples - 1) * _INTERVAL:.0f} s "
-                f"{fsm.status.describe_work()}: {_application_frames(trace)}. {_advice(_long_operation(trace))}"
+                f"{fsm.status.describe_work()}: {_application_frames(self._read(stack))}. {_advice(operation)}"
             )
             fsm.status.mark_stalled(position)
 
@@ -137,15 +137,6 @@ class ProgressMonitor:
             if ahead > MAX_TIME_AHEAD
             else None,
         )
-
-
-def _long_operation(stack: str) -> str | None:
-    """Return the name of the restore or migration that a thread is running, or None.
-
-    Only the stack shows a migration, because the core passes it to the state machine like any other command.
-    """
-    functions = [function for file, _, function, _ in _FRAME.findall(stack) if file.startswith(_PACKAGE)]
-    return next((_LONG_OPERATIONS[name] for name in functions if name in _LONG_OPERATIONS), None)
 
 
 def _advice(operation: str | None) -> str:
