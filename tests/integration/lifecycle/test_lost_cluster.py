@@ -1,7 +1,7 @@
 """``allow_new_cluster`` keeps an empty cluster closed, and ``advance`` keeps its replacement's numbers rising."""
 
 import sqlite3
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from math import inf
 
 import pytest
@@ -13,6 +13,7 @@ from pyraft import (
     Configuration,
     ConflictError,
     NothingNewToSnapshotError,
+    NotVoterError,
     Raft,
     ReadTimeoutError,
     SnapshotFailedError,
@@ -20,12 +21,14 @@ from pyraft import (
     command,
     has_existing_state,
 )
+from pyraft.configuration import Server as Member
+from pyraft.configuration import Suffrage
 from pyraft.logstore import InmemStore
 from pyraft.server import Server
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.store import SqliteFSM, Store
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
@@ -85,17 +88,121 @@ def test_empty_member_without_the_setting_still_serves_stale_reads(tmp_path):
         assert not any(map(explains, server.raft.status().problems))
 
 
-def test_explicit_bootstrap_is_refused():
-    store, snapshots, members = InmemStore(), InmemSnapshotStore(), Configuration.of_voters({"n1": "n1"})
-    config = Config(local_id="n1", allow_new_cluster=False)
-    parts = store, store, snapshots, InmemTransport(InmemNetwork(), "n1")
-    with pytest.raises(CantBootstrapError, match="allow_new_cluster is false"):
-        bootstrap_cluster(config, *parts, members)
-    with Raft(config, Store(), *parts) as raft:
+def first_list(*suffrages):
+    return Configuration(Member(f"n{n}", f"n{n}", suffrage) for n, suffrage in enumerate(suffrages, 1))
+
+
+VOTER, NONVOTER = Suffrage.VOTER, Suffrage.NONVOTER
+FIRST_LISTS = {  # The member under test is the first, n1.
+    "sole-voter": first_list(VOTER),
+    "voter-with-non-voter": first_list(VOTER, NONVOTER),
+    "three-voters": first_list(VOTER, VOTER, VOTER),
+    "voters-with-non-voter": first_list(VOTER, VOTER, NONVOTER),
+    "non-voter-with-voter": first_list(NONVOTER, VOTER),
+    "non-voter-with-voters": first_list(NONVOTER, VOTER, VOTER),
+}
+ENTRY_POINTS = {
+    "open": (Raft.open, {}),
+    "open-joining": (Raft.open, {"joining": True}),
+    "server": (Server, {"clients": "127.0.0.1:0"}),
+    "server-join": (Server, {"clients": "127.0.0.1:0", "join": "n2"}),
+}
+
+either_setting = pytest.mark.parametrize("is_allowed", [False, True], ids=["closed", "allowed"])
+
+
+def parts_in_memory(network, id):
+    store = InmemStore()
+    return store, store, InmemSnapshotStore(), InmemTransport(network, id)
+
+
+def assert_founded(raft, members):
+    eventually(lambda: raft.status().last_index, "the member writes the first entry")
+    assert raft.get_configuration().result(WAIT_TIMEOUT) == members
+    if members.is_voter("n1"):
+        eventually(lambda: raft.status().commit_index > 1, "the member commits an entry as the leader")
+
+
+@either_setting
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+@pytest.mark.parametrize(
+    ("shape", "peers"),
+    [
+        *((shape, "empty") for shape in FIRST_LISTS),
+        # A peer without the setting writes the first entry by itself, which does not make a cluster yet.
+        ("voter-with-non-voter", "bootstrapped"),
+        ("three-voters", "bootstrapped"),
+    ],
+)
+def test_first_list_founds_a_cluster_only_if_allowed(tmp_path, shape, peers, entry_point, is_allowed):
+    members, network = FIRST_LISTS[shape], InmemNetwork()
+    create, options = ENTRY_POINTS[entry_point]
+    log, stable, snapshots, transport = parts_in_memory(network, "n1")
+    with ExitStack() as stack:
+        for id in "n2", "n3":
+            settings, parts = config(10 * WAIT_TIMEOUT, local_id=id), parts_in_memory(network, id)
+            if peers == "bootstrapped" and members.find(id):
+                bootstrap_cluster(settings, *parts, members)
+            stack.enter_context(Raft(settings, Store(), *parts))
+        member = create(
+            tmp_path,
+            id="n1",
+            fsm=Store(),
+            bootstrap=members,
+            config=config(0.05, allow_new_cluster=is_allowed),
+            log_store=log,
+            stable_store=stable,
+            snapshot_store=snapshots,
+            transport=transport,
+            **options,
+        )
+        stack.enter_context(member)
+        raft = member.raft if create is Server else member
+        if is_allowed:
+            assert_founded(raft, members)
+            return
+        # The status names the setting even before discovery begins. Only the main thread can refuse this call.
+        assert isinstance(raft.bootstrap_cluster(members).exception(WAIT_TIMEOUT), CantBootstrapError)
+        eventually(
+            lambda: (status := raft.status()).last_index or any(map(explains, status.problems)),
+            "the member decides",
+        )
+    assert log.last_index() == 0
+    assert not has_existing_state(log, stable, snapshots)
+
+
+@either_setting
+@pytest.mark.parametrize("members", FIRST_LISTS.values(), ids=FIRST_LISTS)
+def test_bootstrap_of_the_stores_is_refused_unless_allowed(members, is_allowed):
+    settings, parts = (
+        config(local_id="n1", allow_new_cluster=is_allowed),
+        parts_in_memory(InmemNetwork(), "n1"),
+    )
+    if is_allowed:
+        bootstrap_cluster(settings, *parts, members)
+    else:
         with pytest.raises(CantBootstrapError, match="allow_new_cluster is false"):
-            raft.bootstrap_cluster(members).result(WAIT_TIMEOUT)
-        assert any(map(explains, raft.status().problems))
-    assert not has_existing_state(store, store, snapshots)
+            bootstrap_cluster(settings, *parts, members)
+    assert has_existing_state(*parts[:3]) == is_allowed
+
+
+@either_setting
+@pytest.mark.parametrize("members", FIRST_LISTS.values(), ids=FIRST_LISTS)
+def test_bootstrap_of_a_running_server_is_refused_unless_allowed(members, is_allowed):
+    settings, parts = (
+        config(local_id="n1", allow_new_cluster=is_allowed),
+        parts_in_memory(InmemNetwork(), "n1"),
+    )
+    with Raft(settings, Store(), *parts) as raft:
+        error = raft.bootstrap_cluster(members).exception(WAIT_TIMEOUT)
+        assert any(map(explains, raft.status().problems)) != is_allowed
+    if not members.is_voter("n1"):
+        assert isinstance(error, NotVoterError)
+    elif is_allowed:
+        assert error is None
+    else:
+        assert isinstance(error, CantBootstrapError) and explains(error)
+    assert has_existing_state(*parts[:3]) == (error is None)
 
 
 def numbers_of(client):

@@ -131,4 +131,17 @@ RECOVERY = Suite(
     ),
 )
 
-SUITES = (RECOVERY,)
+NO_NEW_CLUSTER = Suite(
+    "an empty server without allow_new_cluster founds no cluster, whatever its first list is",
+    ("tests/integration/lifecycle/test_lost_cluster.py",),
+    (
+        (
+            "closed-voter-with-non-voter-founds-cluster",
+            "server/join.py",
+            "not raft.config.allow_new_cluster",
+            "not raft.config.allow_new_cluster and len(members.servers) == 1",
+        ),
+    ),
+)
+
+SUITES = (RECOVERY, NO_NEW_CLUSTER)
