@@ -9,11 +9,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pyraft.store.codec import pack, unpack
 from tests.support.clusters import WAIT_TIMEOUT
 
+HANG_UP = -1, b""
+"""The answer that closes the connection without a response."""
+
 
 class Mock:
     """A scripted HTTP server.
 
-    ``answer(method, path, body)`` returns the status and body of the response, or None to never respond.
+    ``answer(method, path, body)`` returns the status and body of the response, ``HANG_UP``, or None to never respond.
     """
 
     def __init__(self, answer):
@@ -34,6 +37,9 @@ class Mock:
                 if self.command != "GET":
                     mock.heard.append(request)
                 status, answer = mock.answer(*request) or (0, b"")
+                if (status, answer) == HANG_UP:
+                    self.close_connection = True
+                    return
                 if not status:
                     mock.is_over.wait(WAIT_TIMEOUT)
                     return

@@ -217,6 +217,32 @@ DIRECT_REQUESTS = Suite(
     ),
 )
 
+BATCH_SIZES = Suite(
+    "a client stays far from a session's size limit unless a response says that the limit is gone",
+    ("tests/integration/client/test_bulk_calls.py",),
+    (
+        (
+            "missing-cluster-version-lifts-size-limit",
+            "client/session.py",
+            "not version.isdecimal() or int(version) < UNSIZED_RESULTS",
+            "version.isdecimal() and int(version) < UNSIZED_RESULTS",
+        ),
+    ),
+)
+
+FAIL_FAST = Suite(
+    "a client with fail_fast never reports a command that may have been applied as not applied",
+    ("tests/integration/client/test_fail_fast.py",),
+    (
+        (
+            "ended-session-reported-as-unavailable",
+            "client/breaker.py",
+            "type(error) not in _SILENCES",
+            "not isinstance(error, _SILENCES)",
+        ),
+    ),
+)
+
 SUITES = (
     DIRECT_REQUESTS,
     CLIENT_SESSION,
@@ -226,4 +252,6 @@ SUITES = (
     LAGGING_WATCHES,
     SUSPENDED_CLIENTS,
     CLIENT_AVAILABILITY,
+    BATCH_SIZES,
+    FAIL_FAST,
 )

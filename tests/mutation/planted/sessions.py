@@ -133,4 +133,17 @@ EXPIRY_ON_NEW_LEADER = Suite(
     ),
 )
 
-SUITES = (SESSION_EXPIRY, SESSIONS_AND_GRANTS, EXPIRY_ON_NEW_LEADER)
+SHORTENED_BATCHES = Suite(
+    "keys, locks and queues in a batch that the leader has shortened reach the store",
+    ("tests/integration/client/test_bulk_calls.py",),
+    (
+        (
+            "shortened-batch-loses-store-marks",
+            "server/gateway/sessions.py",
+            "if number < request.number + count)",
+            "if number < count)",
+        ),
+    ),
+)
+
+SUITES = (SESSION_EXPIRY, SESSIONS_AND_GRANTS, EXPIRY_ON_NEW_LEADER, SHORTENED_BATCHES)
