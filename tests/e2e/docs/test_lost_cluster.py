@@ -1,4 +1,4 @@
-"""Follow the runbook "Replace a lost cluster", with the commands on its page."""
+"""Follow the runbooks for a lost cluster and, in pods or an own program, for a lost quorum."""
 
 from __future__ import annotations
 
@@ -7,18 +7,21 @@ import re
 import shlex
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from hashlib import sha256
 
 import pytest
 import yaml
 
-from pyraft import Client, Config, Raft, RaftError
-from pyraft.store import Store, commands
+from pyraft import Client, Config, Raft, RaftError, command
+from pyraft.cli import serve
+from pyraft.cli.main import make_parser
+from pyraft.store import SqliteFSM, Store, commands
 from pyraft.transport import Tls
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -27,11 +30,14 @@ from tests.support.ports import free_addresses
 from tests.support.project import PROJECT, environment
 from tests.support.serve_processes import run_cli
 
-PAGE = (PROJECT / "docs/operations/backup-and-restore.md").read_text(encoding="utf-8")
-RUNBOOK = PAGE.partition("\n## Replace a lost cluster\n")[2].partition("\n## ")[0]
-SERVE, RESTORE, ADD, SCRIPT, POD_RESTORE, POD_EXCHANGE, POD_ADD = (
-    block.code.replace("\\\n", "") for block in blocks_of(RUNBOOK, "runbook")
-)
+
+def code_of(page):
+    text = (PROJECT / "docs/operations" / page).read_text(encoding="utf-8")
+    return [block.code.replace("\\\n", "") for block in blocks_of(text, page)]
+
+
+SERVE, RESTORE, ADD, IMPORT, SCRIPT, POD_RESTORE, POD_EXCHANGE, POD_ADD = code_of("replace-a-lost-cluster.md")
+QUORUM = code_of("recover-from-quorum-loss.md")
 CLOSED = "--set allow_new_cluster=false"
 GAP = 10**9
 TOKEN = "secret"
@@ -170,6 +176,7 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
             assert cli(f"pyraft {refused} --timeout 0.5")[0] in (3, 4)
 
         stop(running["n1"], signal.SIGTERM)
+        shutil.rmtree("n1")
         private = spawn(stack, [sys.executable, "-m", "pyraft", *words(SERVE)], env=environment())
         eventually(lambda: cli("pyraft status --servers n1.example:7106")[0] == 0, "n1 leads", pause=0.2)
         for line in RESTORE.splitlines():
@@ -220,58 +227,266 @@ def test_script_restores_the_directory_of_an_own_program(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_pods_are_restored_with_the_command_line_of_the_stateful_set(tmp_path):
-    manifests = yaml.safe_load_all((PROJECT / "examples/deploy/statefulset.yaml").read_text(encoding="utf-8"))
-    (stateful_set,) = [each for each in manifests if each["kind"] == "StatefulSet"]
-    (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
-    pods, addresses = ("pyraft-0", "pyraft-1"), free_addresses(6)  # A third pod would only cost time.
-    members, clients = (dict(zip(pods, addresses[first:], strict=False)) for first in (0, 2))
-    program = tmp_path / "pyraft"
-    program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n')
-    program.chmod(0o755)
-    write_tokens(tmp_path / "tokens")
+def test_script_lifts_the_tokens_of_a_recovered_program(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    private, usual = free_addresses(2)
+    (script,) = [code for code in QUORUM if "myapp" in code]
 
-    def shell(pod, script, allow="false"):
-        (tmp_path / pod).mkdir(exist_ok=True)
-        local = {"0.0.0.0:7000": members[pod], "0.0.0.0:7100": clients[pod], "127.0.0.1:7106": addresses[4]}
-        local |= dict.fromkeys(["127.0.0.1:7006", "$POD_NAME.$DOMAIN:7006"], addresses[5])
-        local |= {"/var/lib/pyraft": str(tmp_path / pod), "/etc/pyraft/tokens": str(tmp_path / "tokens")}
+    def member():
+        return Raft.open("data/n1", id="n1", fsm=Store(), address=usual, bootstrap={"n1": usual})
+
+    with member() as raft:
+        raft.apply(commands.add("orders"), WAIT_TIMEOUT, forward=True).result()
+    assert run_cli(["recover", "data/n1", "--yes"], {})[0] == 0
+
+    exec(localize(script, {"myapp import": "pyraft.store import Store as", "127.0.0.1:7006": private}), {})
+
+    with member() as raft:
+        assert next(raft.leaderships()).token > GAP
+        assert raft.read(lambda store: store.get("orders"), timeout=WAIT_TIMEOUT).result()
+
+
+class Members:
+    """The members of the runbook, without TLS and tokens. They run in this process, which is faster."""
+
+    def __init__(self, stack, options=""):
+        named = [f"{id}.example:{port}" for port in (7100, 7000) for id in IDS]
+        named += ["n1.example:7106", "n1.example:7006"]
+        self.local = dict(zip(named, free_addresses(8), strict=True)) | {"/var/lib/pyraft": "n1"}
+        self.stack, self.options, self.running = stack, options, {}
+
+    def words(self, line):
+        return shlex.split(localize(line, self.local))[1:]
+
+    def run(self, lines):
+        for line in lines.splitlines():
+            assert run_cli([*self.words(line), "--timeout", WAIT_TIMEOUT], {})[0] == 0, line
+
+    def serve(self, line):
+        options = make_parser().parse_args(self.words(f"{line} {self.options}"))
+        self.running[options.id] = self.stack.enter_context(serve._open(options))
+        return self.running[options.id]
+
+    def start(self, id, setting="", voters=IDS):
+        members = ",".join(f"{id}={id}.example:7000" for id in voters)
+        return self.serve(
+            f"pyraft serve {id} --id {id} --clients {id}.example:7100 --members {members} {setting}"
+        )
+
+    def start_in_private(self):
+        server = self.serve(SERVE.partition("--ca ")[0])
+        server.raft.read_index(WAIT_TIMEOUT).result()
+        return server
+
+    def lose(self, id):
+        self.running.pop(id).stop()
+        shutil.rmtree(id)
+
+
+@pytest.mark.slow
+def test_members_that_lost_their_disks_in_turn_join_the_replacement(tmp_path, monkeypatch):
+    """n1 and n2 meet n3 before it is lost too, so they record a higher term and an index to catch up with."""
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        members = Members(stack)
+        *_, last = map(members.start, IDS)
+        members.run("pyraft put colour red --servers n3.example:7100")
+        members.run("pyraft backup night.backup --servers n3.example:7100")
+        for id in "n2", "n1", "n2", "n3":  # Each transfer raises the term.
+            members.run(f"pyraft members lead {id} --servers n3.example:7100")
+        term = last.raft.term
+        for id in "n1", "n2":
+            members.lose(id)
+        last.stop()  # As a leader, it would send them its log.
+        members.start("n3", CLOSED)
+        waiting = [members.start(id, CLOSED) for id in ("n1", "n2")]
+        eventually(lambda: all(server.raft.term >= term for server in waiting), "both have met n3")
+        members.lose("n3")
+        members.start("n3", CLOSED)
+
+        members.lose("n1")
+        with members.start_in_private() as private:
+            assert private.raft.term < term
+            members.run(RESTORE)
+        members.start("n1", CLOSED)
+        add, status = ADD.splitlines()
+        members.run(add)
+
+        eventually(lambda: run_cli(members.words(status), {})[0] == 0, "all have caught up", pause=0.2)
+        for server in members.running.values():
+            assert server.client(timeout=WAIT_TIMEOUT).get("colour").result().value == b"red"
+        members.lose("n1")
+        assert waiting[1].client(timeout=WAIT_TIMEOUT).put("colour", b"blue").result() > GAP
+
+
+class Orders(SqliteFSM):
+    schema = "CREATE TABLE orders (id INTEGER PRIMARY KEY)"
+
+    @command
+    def place(self):
+        return self.db.execute("INSERT INTO orders DEFAULT VALUES").lastrowid
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("gap", "rises"), [(GAP, False), (2 * GAP, True)])
+def test_gap_after_a_database_file_must_exceed_the_last_index(tmp_path, monkeypatch, gap, rises):
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        members = Members(stack, f"--fsm {__name__}:Orders --store")
+        with members.start_in_private() as lost, lost.client(timeout=WAIT_TIMEOUT) as client:
+            lost.raft.backup("early.backup").result(WAIT_TIMEOUT)
+            lost.raft.restore("early.backup", advance=GAP + 1000).result(WAIT_TIMEOUT)
+            assert client.call(Orders.place).result() == 1
+            token = client.lock("job").acquire().result().token
+        (database,) = (tmp_path / "n1" / "state").glob("*.sqlite")
+        with closing(sqlite3.connect(database)) as db:
+            db.execute("VACUUM INTO 'copy.db'")
+        members.lose("n1")
+
+        with members.start_in_private():
+            members.run(IMPORT.replace(str(GAP), str(gap)))
+
+        with members.start("n1", CLOSED).client(timeout=WAIT_TIMEOUT) as client:
+            assert client.call(Orders.place).result() == 2
+            assert (client.lock("job").acquire().result().token > token) == rises
+
+
+class Pods:
+    """Processes with the command line and the environment of the StatefulSet, in which names are local ports."""
+
+    def __init__(self, stack, home, listed, added=0):
+        text = (PROJECT / "examples/deploy/statefulset.yaml").read_text(encoding="utf-8")
+        (stateful_set,) = [each for each in yaml.safe_load_all(text) if each["kind"] == "StatefulSet"]
+        (self.container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+        self.stack, self.home, self.running = stack, home, {}
+        self.names = [f"pyraft-{number}" for number in range(listed + added)]
+        self.listed = self.names[:listed]
+        addresses = iter(free_addresses(2 * len(self.names) + 2))
+        self.members, self.clients = ({pod: next(addresses) for pod in self.names} for _ in range(2))
+        self.private = dict(zip(["127.0.0.1:7006", "127.0.0.1:7106"], addresses, strict=True))
+        program = home / "pyraft"
+        program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n')
+        program.chmod(0o755)
+        write_tokens(home / "tokens")
+
+    def shell(self, pod, script, allow="false"):
+        (self.home / pod).mkdir(exist_ok=True)
+        local = {"0.0.0.0:7000": self.members[pod], "0.0.0.0:7100": self.clients[pod], **self.private}
+        local |= {
+            "$POD_NAME.$DOMAIN:7000": self.members[pod],
+            "$POD_NAME.$DOMAIN:7006": local["127.0.0.1:7006"],
+        }
+        local |= {f"{name}.$DOMAIN:7000": address for name, address in self.members.items()}
+        local |= {"/var/lib/pyraft": str(self.home / pod), "/etc/pyraft/tokens": str(self.home / "tokens")}
         variables = environment(
             ALLOW_NEW_CLUSTER=allow,
             POD_NAME=pod,
             NAMESPACE="default",
             DOMAIN="pyraft.default.svc.cluster.local",
-            MEMBERS=",".join(map("=".join, members.items())),
-            PYRAFT_SERVERS=clients[pod],
+            MEMBERS=",".join(f"{name}={self.members[name]}" for name in self.listed),
+            PYRAFT_SERVERS=self.clients[pod],
             PYRAFT_TOKEN=TOKEN,
-            PATH=f"{tmp_path}{os.pathsep}{os.environ['PATH']}",
+            PATH=f"{self.home}{os.pathsep}{os.environ['PATH']}",
         )
-        return spawn(stack, ["sh", "-c", localize(script, local)], env=variables)
+        return spawn(self.stack, ["sh", "-c", localize(script, local)], env=variables)
 
-    def start(pod, allow="false"):
-        return shell(pod, container["args"][0], allow)
+    def run(self, pod, script):
+        assert self.shell(pod, script).wait(2 * WAIT_TIMEOUT) == 0, script
 
-    def cli(pod, *arguments):
-        return run_cli(arguments, {"PYRAFT_SERVERS": clients[pod], "PYRAFT_TOKEN": TOKEN})
+    def start(self, pod, allow="false"):
+        self.running[pod] = self.shell(pod, self.container["args"][0], allow)
 
-    first, second = pods
+    def restart_after_exit(self, pod):
+        self.running[pod].wait(WAIT_TIMEOUT)
+        self.start(pod)
+
+    def kill(self, pod):
+        self.running[pod].kill()
+        self.running[pod].wait(WAIT_TIMEOUT)
+
+    def lose_volumes(self, *lost):
+        """Restart every pod with the setting, and those in ``lost`` with an empty volume."""
+        for pod in self.names:
+            self.kill(pod)
+        for pod in lost:
+            shutil.rmtree(self.home / pod / "data")
+        for pod in self.names:
+            self.start(pod)
+
+    def wait_for_report(self, pod, text):
+        eventually(
+            lambda: text in self.cli(pod, "status", "--timeout", 1)[1], f"{pod} says {text}", pause=0.2
+        )
+
+    def cli(self, pod, *arguments):
+        return run_cli(arguments, {"PYRAFT_SERVERS": self.clients[pod], "PYRAFT_TOKEN": TOKEN})
+
+    def wait_for(self, pod, *arguments):
+        eventually(lambda: self.cli(pod, *arguments)[0] == 0, f"{arguments} succeeds on {pod}", pause=0.2)
+
+    def create_cluster(self):
+        for pod in self.names:
+            self.start(pod, "true")
+        self.wait_for(self.names[0], "put", "colour", "red")
+        for pod in self.names:
+            self.wait_for(pod, "get", "colour")
+
+    def check_outcome(self):
+        for pod in self.names:
+            self.wait_for(pod, "status", "--strict")
+            assert self.cli(pod, "get", "colour") == (0, "red")
+        with Client(self.clients[pod], token=TOKEN, timeout=WAIT_TIMEOUT) as client:
+            assert client.lock("job").acquire().result().token > GAP
+
+
+@pytest.mark.slow
+def test_pods_are_restored_with_the_command_line_of_the_stateful_set(tmp_path):
     with ExitStack() as stack:
-        lost = [start(pod, "true") for pod in pods]
-        eventually(lambda: cli(first, "put", "colour", "red")[0] == 0, "the pods serve", pause=0.2)
-        assert cli(first, "backup", tmp_path / first / "night.backup")[0] == 0
-        for pod, process in zip(pods, lost, strict=True):
-            process.kill()
-            process.wait(WAIT_TIMEOUT)
-            shutil.rmtree(tmp_path / pod / "data")
-        waiting, _ = map(start, pods)
-        eventually(lambda: "allow_new_cluster" in cli(first, "status")[1], "the pods wait", pause=0.2)
+        pods = Pods(stack, tmp_path, 2)  # A third pod would only cost time.
+        first = pods.names[0]
+        pods.create_cluster()
+        assert pods.cli(first, "backup", tmp_path / first / "night.backup")[0] == 0
+        pods.lose_volumes(*pods.names)
+        pods.wait_for_report(first, "allow_new_cluster")
 
-        assert shell(first, POD_RESTORE + POD_EXCHANGE).wait(WAIT_TIMEOUT) == 0
-        waiting.wait(WAIT_TIMEOUT)
-        start(first)
-        eventually(lambda: cli(first, "get", "colour") == (0, "red"), "the first pod is ready", pause=0.2)
-        assert shell(first, POD_ADD).wait(WAIT_TIMEOUT) == 0
+        pods.run(first, POD_RESTORE + POD_EXCHANGE)
+        pods.restart_after_exit(first)
+        pods.wait_for(first, "get", "colour")
+        pods.run(first, POD_ADD)
 
-        eventually(lambda: cli(second, "status", "--strict")[0] == 0, "both pods are ready", pause=0.2)
-        assert cli(second, "get", "colour") == (0, "red")
+        pods.check_outcome()
         assert (tmp_path / first / "replaced.backup").exists()
+
+
+@pytest.mark.slow
+def test_pods_scale_up_recover_their_quorum_and_scale_down(tmp_path):
+    first = next(number for number, code in enumerate(QUORUM) if "/var/lib/pyraft" in code)
+    move, recover, exchange, add = QUORUM[first : first + 4]
+    with ExitStack() as stack:
+        pods = Pods(stack, tmp_path, 3, added=1)
+        *lost, survivor, added = pods.names
+        pods.create_cluster()
+        pods.wait_for(survivor, "status", "--strict")
+        pods.lose_volumes(*lost)
+        for pod in lost:
+            pods.wait_for_report(pod, "recover-from-quorum-loss.md")
+
+        for pod in survivor, added:
+            pods.run(pod, move)
+        for pod in survivor, added:
+            pods.restart_after_exit(pod)
+        assert pods.cli(added, "check", tmp_path / added / "survivor")[0] == 0
+        pods.wait_for_report(survivor, "empty disk")
+        pods.run(survivor, recover + exchange)
+        pods.restart_after_exit(survivor)
+        pods.wait_for(survivor, "get", "colour")
+        pods.run(survivor, add.replace("$MEMBERS", "$MEMBERS,pyraft-3=pyraft-3.$DOMAIN:7000"))
+        pods.check_outcome()
+
+        # Until `replicas` is lowered, Kubernetes restarts the removed pod, which must not join again.
+        assert pods.cli(survivor, "members", "remove", added)[0] == 0
+        pods.kill(added)
+        pods.start(added)
+        pods.wait_for_report(added, "is no longer a member")
+        pods.kill(added)
+        pods.wait_for(survivor, "status", "--strict")
