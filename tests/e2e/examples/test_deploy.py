@@ -228,6 +228,28 @@ def test_manifests_are_consistent():
     assert {mount["name"] for mount in CONTAINER["volumeMounts"]} == volumes
 
 
+def test_pods_meet_the_restricted_security_level():
+    pod, container = POD["securityContext"], CONTAINER["securityContext"]
+
+    assert pod["seccompProfile"] == {"type": "RuntimeDefault"}
+    assert pod["runAsNonRoot"] is True and pod["runAsUser"] != 0
+    assert container == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    assert not {"hostNetwork", "hostPID", "hostIPC", "initContainers"} & set(POD)
+    assert POD["containers"] == [CONTAINER] and not any("hostPort" in port for port in CONTAINER["ports"])
+    assert all(set(volume) == {"name", "secret"} for volume in POD["volumes"])
+
+
+def test_size_is_changed_only_in_the_manifest():
+    """The next ``kubectl apply`` would undo ``kubectl scale``, and stop the added voters."""
+    pages = [PROJECT / "README.md", *DEPLOY.glob("*.*"), *(PROJECT / "docs").rglob("*.md")]
+    texts = {page: " ".join(page.read_text(encoding="utf-8").split()) for page in pages}
+
+    assert SET["replicas"] == len(parse_members(pod_environment("pyraft-0")["MEMBERS"]))
+    assert "set `replicas` to 5 in `statefulset.yaml`" in texts[DEPLOY / "README.md"]
+    advice = re.compile(r"(?<!Do not use `)(?<!undoes `)kubectl scale")
+    assert [page.name for page, text in texts.items() if advice.search(text)] == []
+
+
 def test_manifests_match_kubernetes_schema():
     validate = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate has 22 MB of schemas")
 
