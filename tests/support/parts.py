@@ -59,6 +59,7 @@ QUICK = (
     "tests/integration/snapshots/test_restore.py::test_shutdown_during_a_restore_releases_each_capture_once",
     "tests/integration/snapshots/test_snapshots.py",
     "tests/integration/storage/test_driver_types.py",
+    "tests/integration/storage/test_file_modes.py",
     f"{_LMDB}::test_holder_with_the_same_process_id_in_another_container_is_not_this_process",
     f"{_LMDB}::test_commit_syncs_data_and_meta_page",
     f"{_LMDB}::test_bit_flip_in_vote_is_detected",

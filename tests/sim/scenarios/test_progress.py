@@ -6,8 +6,9 @@ import re
 
 import pytest
 
-from pyraft import FSM, BatchingFSM, Config, FSMSnapshot
+from pyraft import FSM, BatchingFSM, Config, FSMSnapshot, Replicated, command
 from pyraft.fsm import BackupRewriter
+from pyraft.store import encode_call, encode_migration
 from tests.support.simulated import roles
 from tests.support.simulated_restores import restore
 
@@ -87,8 +88,8 @@ def test_leadership_stays_if_all_members_hang_on_one_entry(start, machine):
     term = servers[0].raft.term
     for server in servers:
         block(server, b"hang")
-    for command in (b"first", b"hang", b"last"):
-        servers[0].raft.apply(command)
+    for data in (b"first", b"hang", b"last"):
+        servers[0].raft.apply(data)
     cluster.run(15)
     assert stalled(servers) == servers
     assert servers[0].raft.term == term
@@ -135,6 +136,44 @@ def test_a_long_restore_is_not_told_to_restart(start):
         assert "A restore is in progress" in problem and "restart" not in problem
         cluster.run(1)
     restored.result(5)
+
+
+def test_only_a_running_migration_excuses_a_stall(start):
+    def wait():
+        leader.raft._runtime.signal().wait(13)
+
+    class First(Replicated, types=[]):
+        @command
+        def hang(self) -> None:
+            wait()
+
+    class Second(First, version=2, previous=First):
+        def migrate(self, old):
+            wait()
+
+    cluster = start(1, 1, Second, CONFIG)
+    leader = cluster.leader()
+    for data, advice in (
+        (encode_migration(Second), "A migration is in"),
+        (encode_call(Second.hang), "restart this"),
+    ):
+        future = leader.raft.apply(data)
+        cluster.run(12)
+        assert advice in leader.raft.status().problems[0]
+        future.result(5)
+
+
+def test_a_finished_restore_excuses_no_stall(start):
+    cluster = start(3, 1, Machine, CONFIG)
+    cluster.apply(b"first")
+    restore(cluster.leader()).result(5)
+    cluster.run(1)
+    for server in cluster.servers.values():
+        block(server, b"hang", 13)
+    future = cluster.leader().raft.apply(b"hang")
+    cluster.run(12.5)
+    assert all(server.raft.status().problems[0].endswith("restart this server") for server in roles(cluster))
+    future.result(5)
 
 
 def test_a_restore_that_waits_for_a_stuck_command_does_not_excuse_it(start):
