@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 
@@ -52,6 +53,12 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     # The second release of the tutorial reuses the names of its modules.
     page = "docs_tutorial_release_a_change"
     second = [path for path in files if path.parent.name == "release2" or path.name.startswith(page)]
+    # So do the shop's test and the page for the core library.
+    shop_test = PROJECT / "examples/shop/test_commands.py"
+    core = [path for path in files if path.name.startswith("docs_how_to_use_the_core_library")]
+    (own := tmp_path / "core").mkdir()
+    for path, name in zip(core, ["locks", "member", "own_parts", "page_tests"], strict=True):
+        shutil.copy(path, own / f"{name}.py")
     (site := tmp_path / "site").mkdir()  # So does the page for web sites, whose files import each other.
     for name, code in FILES.items():
         (site / f"{name}.py").write_text(code)
@@ -62,7 +69,9 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         "from typing import Any\nshared_task: Any\n"
     )  # Celery has no annotations.
     for output in (
-        check(*(path for path in files if path not in second)),
+        check(*(path for path in files if path not in [*second, *core, shop_test])),
+        check(shop_test),
+        check(*own.iterdir()),
         check(*second),
         check(*site.iterdir()),
     ):
