@@ -260,18 +260,19 @@ def _measure_cluster(cluster: Cluster, rows: int, plan: Plan) -> Figures:
         yield f"Peak disk, {label}: follower", describe(peak[follower])
     if cluster.leader() != leader:
         raise RuntimeError("the leader changed during the run. Repeat it on a quieter machine")
-    seconds = statistics.median(_verify(cluster) for _ in range(plan.rounds))
+    hashed = [_hash(cluster, id) for id in cluster.addresses]
+    if len({digest for digest, _ in hashed}) != 1:
+        raise AssertionError("the members' states differ")
+    seconds = statistics.median(seconds for _, seconds in hashed)
     yield "Verification: CPU time of a member", f"{seconds:.2f} s"
     yield f"Verification: share of a core, every {_VERIFY_INTERVAL:g} s", f"{seconds / _VERIFY_INTERVAL:.2%}"
 
 
-def _verify(cluster: Cluster) -> float:
-    """Check that the members agree, and return the CPU time that this takes each of them."""
+def _hash(cluster: Cluster, id: str) -> tuple[bytes, float]:
+    """Return a member's digest and its CPU time. Members that hash together in one process fight over the GIL."""
+    compute = cluster.servers[id].raft.read(lambda _: cluster.shops[id].digest(), _TIMEOUT).result()
     start = time.process_time()
-    digests = cluster.servers[cluster.leader()].raft.verify_state(_TIMEOUT).result().digests
-    if len(digests) != len(cluster.addresses) or len(set(digests.values())) != 1:
-        raise AssertionError(f"the members' states differ: {digests}")
-    return (time.process_time() - start) / len(digests)
+    return compute(), time.process_time() - start
 
 
 def _migrate(cluster: Cluster, version: int) -> tuple[float, float]:
