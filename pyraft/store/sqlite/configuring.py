@@ -5,6 +5,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Set
 
+from .writer import Writer
+
 Configure = Callable[[sqlite3.Connection], None]
 _Authorizer = Callable[..., int]
 
@@ -14,8 +16,8 @@ _WRITING_PRAGMAS = frozenset({"optimize", "incremental_vacuum"})
 _HEADER_PRAGMAS = frozenset({"application_id", "default_cache_size", "schema_version"})
 
 
-def configure_writer(connection: sqlite3.Connection, configure: Configure) -> list[str]:
-    """Call ``configure`` for an existing database, and return the statements that were skipped.
+def configure_writer(connection: Writer, configure: Configure) -> list[str]:
+    """Call ``configure`` for an existing database, and return the pragmas that were skipped.
 
     Refusing them would keep a program from starting in which they have been harmless so far.
     """
@@ -23,25 +25,22 @@ def configure_writer(connection: sqlite3.Connection, configure: Configure) -> li
 
     def set_authorizer(authorizer_callback: _Authorizer | None) -> None:
         def authorize(action: int, first: str | None, *rest: str | None) -> int:
-            if action == sqlite3.SQLITE_TRANSACTION and first == "COMMIT":
-                skipped.add("COMMIT")
-            elif _is_writing_pragma(_HEADER_PRAGMAS, action, first, rest[0]):
+            if _is_writing_pragma(_HEADER_PRAGMAS, action, first, rest[0]):
                 skipped.add(f"PRAGMA {first}")
-            else:
-                return authorizer_callback(action, first, *rest) if authorizer_callback else sqlite3.SQLITE_OK
-            return sqlite3.SQLITE_IGNORE
+                return sqlite3.SQLITE_IGNORE
+            return authorizer_callback(action, first, *rest) if authorizer_callback else sqlite3.SQLITE_OK
 
         sqlite3.Connection.set_authorizer(connection, authorize)
 
     set_authorizer(None)
     vars(connection)["set_authorizer"] = set_authorizer  # The application's own must not replace this one.
+    connection.is_configuring = True
     try:
         configure(connection)
     finally:
+        connection.is_configuring = False
         del vars(connection)["set_authorizer"]
         connection.set_authorizer(None)
-    if "COMMIT" in skipped:
-        sqlite3.Connection.rollback(connection)
     return sorted(skipped)
 
 

@@ -29,6 +29,7 @@ from pyraft.snapshots import InmemSnapshotStore
 from pyraft.store import SqliteFSM, Store
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.fencing import numbers_of
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
@@ -203,12 +204,6 @@ def test_bootstrap_of_a_running_server_is_refused_unless_allowed(members, is_all
     else:
         assert isinstance(error, CantBootstrapError) and explains(error)
     assert has_existing_state(*parts[:3]) == (error is None)
-
-
-def numbers_of(client):
-    """Return a new revision, fencing token and item number."""
-    with client.lock("report") as held:
-        return client.put("page", b"edit").result(), held.token, client.queue("jobs").put(b"job").result()
 
 
 @pytest.fixture(scope="module")

@@ -12,6 +12,7 @@ import pytest
 from pyraft import Client, ConflictError, LockTimeoutError, SessionEndedError
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.fencing import numbers_of
 from tests.support.http_clusters import agreed_leader, running
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
@@ -24,12 +25,6 @@ pytestmark = pytest.mark.slow
 
 def task_token(server):
     return next(server.raft.leaderships()).token
-
-
-def numbers_of(client):
-    """Return a new revision, fencing token and item number."""
-    with client.lock("report") as held:
-        return client.put("page", b"edit").result(), held.token, client.queue("jobs").put(b"job").result()
 
 
 @pytest.fixture(scope="module")

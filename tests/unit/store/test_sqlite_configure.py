@@ -81,10 +81,19 @@ def test_write_is_never_committed(tmp_path, caplog, write):
         before = contents(fsm)
     with pytest.raises(ConfigError):
         opened(tmp_path, write)
-    with opened(tmp_path, write, "COMMIT"):
-        assert "skipped COMMIT" in caplog.text
+    with opened(tmp_path, write, "COMMIT") as fsm:
+        with pytest.raises(sqlite3.IntegrityError):  # This repeats the earlier statements of the transaction.
+            fsm.run("INSERT OR ROLLBACK INTO bookings VALUES ('May 1')")
+        assert "has discarded" in caplog.text
     with opened(tmp_path) as fsm:
         assert contents(fsm) == before
+
+
+@pytest.mark.parametrize("end", ["COMMIT", "end transaction"])
+def test_pragma_after_a_harmless_commit_takes_effect(tmp_path, end):
+    with opened(tmp_path, "PRAGMA user_version", end, "PRAGMA foreign_keys = OFF") as fsm:
+        fsm.run("CREATE TABLE guests (room REFERENCES missing)")
+        fsm.run("INSERT INTO guests VALUES (1)")
 
 
 def test_own_authorizer_neither_replaces_the_guard_nor_is_lost(tmp_path, monkeypatch):

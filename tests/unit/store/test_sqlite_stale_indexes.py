@@ -184,7 +184,7 @@ def test_index_that_cannot_be_rebuilt_does_not_block_the_repair_of_others(start,
 
 
 @pytest.mark.parametrize("is_stale", [False, True])
-def test_damaged_table_still_stops_its_member(start, is_stale):
+def test_damaged_table_still_stops_its_member(start, is_stale, caplog):
     member = start("damaged", is_stale=is_stale, before=["CREATE TABLE other AS SELECT 1 AS a"])
     [(page,)] = member.rows("SELECT rootpage FROM sqlite_master WHERE name = 'other'")
     member.close()
@@ -197,3 +197,4 @@ def test_damaged_table_still_stops_its_member(start, is_stale):
         member.call(Prices.run, DELETE if is_stale else "DELETE FROM other WHERE a = 1")
     with pytest.raises(sqlite3.DatabaseError, match="malformed"):
         member.commit()
+    assert REPAIR not in caplog.text
