@@ -127,6 +127,7 @@ class NodeContext(NodeServices):
         self.current_event: Any = None  # The event that the current role is handling.
         # The progress thread sets this once a second, because each request postpones a follower's timer.
         self.is_periodic_work_due = False
+        self.is_stop_requested = False  # Set by any thread, before the main thread takes the request.
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
 

@@ -389,6 +389,7 @@ class Node:
         """Request shutdown, waiting up to ``grace`` seconds for user code to return."""
         if grace is not None:  # A later shutdown() without a grace period, as in __exit__, must not reset it.
             self._grace = grace
+        self.context.is_stop_requested = True
         self.backups.stop()  # The end of the leadership would otherwise let a waiting backup proceed.
         self._inbox.put(StopRequested())
 

@@ -66,6 +66,10 @@ class GiveWay:
     def run(self) -> None:
         """Take samples and apply the rule until ``ended`` is set."""
         while not self.ended.wait(interval := min(self._node.config.election_timeout / 4, 1.0)):
+            # A successor would leave this server with a restored snapshot that no other has. A stop does that
+            # anyway, so the others need not wait for an upload that may hang.
+            if self._leadership.awaits_upload and not self._node.is_stop_requested:
+                continue
             self._clock += interval
             voters = _responding_voters(self._node, self._leadership)
             self._main_thread.sample(self._clock, voters)
