@@ -1,10 +1,11 @@
-"""A pytest plugin that divides the tests between ``make test`` and ``make test-slow``, and can shuffle them.
+"""A pytest plugin that divides the tests among ``make test``, ``make check`` and ``make test-slow``, or shuffles them.
 
 The quick part is selected by path, because importing all test files would use much of its two minutes.
 """
 
 from __future__ import annotations
 
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -121,6 +122,9 @@ ESSENTIAL = (
 )
 """The tests that belong to the quick part although they are marked as slow."""
 
+CONSISTENCY = tuple(Path(__file__).with_name("consistency.txt").read_text(encoding="utf-8").split())
+"""The files and single tests that ``make check`` runs, unless they are marked as slow."""
+
 LONGEST = (
     "tests/e2e/examples/test_reservations_release.py",
     "tests/e2e/examples/test_workers_service.py",
@@ -154,8 +158,15 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def part_of(item):
-    is_quick = item.nodeid.startswith(QUICK) and not item.get_closest_marker("slow")
-    return "quick" if is_quick or item.nodeid in ESSENTIAL else "slow"
+    if item.get_closest_marker("slow"):
+        return "quick" if item.nodeid in ESSENTIAL else "slow"
+    if item.nodeid.startswith(QUICK) or item.nodeid in ESSENTIAL:
+        return "quick"
+    # Compare whole names, as pytest does for `make check`. A test that only shared a prefix would run nowhere.
+    file, function = item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]
+    is_listed = file in CONSISTENCY or function in CONSISTENCY
+    # CI runs `make check` on one Python only, and repeats the marked tests of the slow part on the newest.
+    return "consistency" if is_listed and not item.get_closest_marker("version_dependent") else "slow"
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest must group the tests by their shared fixtures afterward.
@@ -177,5 +188,5 @@ def pytest_collection_modifyitems(config, items):
 def pytest_terminal_summary(terminalreporter, config):
     if selected_part(config) == "quick":
         terminalreporter.write_line(
-            "These were the quick tests. `make test-slow` runs the rest, and `make test-all` runs both."
+            "These were the quick tests. `make check` and `make test-slow` run the rest, and `make test-all` runs all."
         )
