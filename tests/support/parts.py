@@ -34,6 +34,7 @@ QUICK = (
     "tests/integration/membership/test_recovery_state_machines.py::test_used_state_machine_counts_as_new_once_it_has_loaded_a_snapshot",
     "tests/integration/membership/test_recovery_state_machines.py::test_used_state_machine_leaves_the_log_alone",
     "tests/integration/server/test_app_beside_a_server.py",
+    "tests/integration/server/test_command_names.py",
     "tests/integration/server/test_correct_applications.py",
     "tests/integration/server/test_empty_member.py",
     "tests/integration/server/test_hosts.py",
