@@ -1,5 +1,6 @@
 """The further forms with which ``Client.call_once`` recognizes a retry that crosses a release."""
 
+from itertools import product
 from uuid import UUID
 
 import pytest
@@ -43,6 +44,40 @@ def test_retry_may_differ_in_defaults(first, retry):
 )
 def test_another_value_matches_no_form(first, retry):
     assert not matches((", a=0, *, b=0", first), (", a=0, *, b=0", retry))
+
+
+VALUES = ["0", "False", "0.0", "''", "b''", "None", "[]", "1", "True", "1.0", "'1'", "[0]", "[False]"]
+"""Python takes several of these for equal, or for false. A command can tell them all apart."""
+
+
+@pytest.mark.parametrize(
+    ("parameters", "calls"),
+    [
+        (", last", [", {}", ", last={}"]),
+        (", last=0", [", {}", ", last={}"]),
+        (", last=None", [", {}", ", last={}"]),
+        (", last=True", [", {}"]),
+        (", *, last=0", [", last={}"]),
+        (", a=0, last=0", [", 0, {}", ", last={}"]),
+        (", a=0, last=0", [", 1, {}", ", last={}, a=1"]),
+        (", a=0, b=0, *, last=0", [", 1, 0, last={}", ", 1, last={}"]),
+    ],
+)
+def test_request_with_another_last_argument_is_never_a_repetition(parameters, calls):
+    requests = [(value, forms(parameters, call.format(value))) for value in VALUES for call in calls]
+    if "last=" in parameters:
+        without_last = calls[0].replace(", last={}", "").replace(", {}", "")
+        requests.append((parameters.partition("last=")[2], forms(parameters, without_last)))
+
+    for (first, (stored, *_)), (second, sent) in product(requests, repeat=2):
+        if first != second:
+            assert stored.key not in [form.key for form in sent], (stored, sent[0])
+
+
+@pytest.mark.parametrize("last", VALUES[1:])
+def test_request_that_sets_a_new_last_parameter_does_not_repeat_one_from_before_the_release(last):
+    assert matches(("", ""), (", last=0", ", 0"))
+    assert not matches(("", ""), (", last=0", f", {last}"))
 
 
 def test_forms_are_bounded_and_differ_only_in_the_hash_of_the_request():
