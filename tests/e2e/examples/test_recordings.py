@@ -1,10 +1,26 @@
 """The manual's tests with ``check_release`` pass for its releases, and fail for ordinary mistakes."""
 
+import os
+import re
 import shutil
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from tests.support.example_recordings import SEATS, SHOP, record, run_test, shop_tests, write_first_shop
+from tests.support.example_recordings import (
+    SEATS,
+    SHOP,
+    guide_blocks,
+    record,
+    run_test,
+    shop_tests,
+    write_first_shop,
+    write_seats_before_the_edit,
+)
+from tests.support.project import PROJECT
 from tests.support.reservations import blocks
 from tests.support.web_page import FILES
 
@@ -23,7 +39,9 @@ def copy(folder, tmp_path):
 
 
 def test_pages_show_the_tests_of_the_examples():
-    first, added = blocks("build-a-service", "python")[-1], blocks("release-a-change", "python")[-1]
+    first = blocks("build-a-service", "python")[-1]
+    before_edit, *_, after_edit = blocks("release-a-change", "python")
+    added = before_edit + after_edit
 
     assert (SEATS / "test_commands.py").read_text().endswith(first)
     assert (SECOND / "test_commands.py").read_text().endswith(first.replace("\n]\n", f"\n]\n{added}"))
@@ -46,6 +64,128 @@ def test_second_releases_keep_the_recording_of_the_first(tmp_path):
         shutil.copy(recording, tmp_path / "recordings" / "only.jsonl")
         failures.append(run_test(tmp_path, ci="true"))
     assert sorted(map(bool, failures)) == [False, True]
+
+
+def test_tutorial_records_the_new_limit_with_the_first_release(tmp_path):
+    write_seats_before_the_edit(tmp_path)
+    (tmp_path / "recordings").mkdir()
+    for recording in (SECOND / "recordings").iterdir():
+        if b"enable" not in recording.read_bytes().partition(b'{"data"')[0]:
+            shutil.copy(recording, tmp_path / "recordings")
+
+    assert run_test(tmp_path, ci="true") == ""
+
+
+def test_samples_find_their_recordings_from_any_directory(tmp_path):
+    assert run_test(SHOP, ci="true", cwd=tmp_path) == ""
+
+    files = [*PROJECT.glob("docs/**/*.md"), *PROJECT.glob("examples/**/test_*.py")]
+    calls = [
+        call for file in files for call in re.findall(r"(?m)^ +check_release\(.*", file.read_text("utf-8"))
+    ]
+    assert calls and [call for call in calls if "Path(__file__).parent" not in call] == []
+
+
+class Repository:
+    """A Git repository whose tag ``v1`` has the first shop, and whose checkout has a discount without a version."""
+
+    def __init__(self, home, source, tests):
+        self.root, self.scratch = home / "my shop", home / "tmp"
+        self.source, self.tests = self.root / source, self.root / tests
+        self.test = f"{tests}/test_commands.py".removeprefix("./")
+        for folder in self.source, self.tests, self.scratch:
+            folder.mkdir(parents=True, exist_ok=True)
+        self.variables = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "HOME": str(home),
+            "TMPDIR": str(self.scratch),
+            "PYTHONPATH": str(self.source),  # The edited code can be imported, as if it were installed.
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        }
+        # Maintenance in the background would change Git's files while a test compares them.
+        (home / ".gitconfig").write_text(
+            "[user]\nname=Ann\nemail=ann@example.org\n[maintenance]\nauto=false\n"
+        )
+        (home / "record-deployed").write_text(*guide_blocks("git archive"))
+        shutil.copy(SHOP / "release1.py", self.source)
+        (self.root / self.test).write_text(shop_tests()[0].replace("(0, 1, 12)", "(0, 1)"))
+        assert self.check().startswith("recorded ")
+        self.git("init")
+        self.git("add", ".")
+        self.git("commit", "-m", "Release")
+        self.git("tag", "v1")
+        edit(self.source / "release1.py", "units * self.price", "units * self.price - (units >= 10)")
+        edit(self.root / self.test, "(0, 1)", "(0, 1, 10)")
+
+    def git(self, *arguments):
+        command = ["git", *arguments]
+        return subprocess.run(
+            command, cwd=self.root, env=self.variables, capture_output=True, check=True
+        ).stdout
+
+    def check(self):
+        with patch.object(sys, "path", [str(self.source), *sys.path]):
+            return run_test(self.tests)
+
+    def files(self):
+        """Return every file of the checkout, including Git's own, with its contents."""
+        return {path: path.read_bytes() for path in self.root.rglob("*") if path.is_file()}
+
+    def record_deployed(self, commit):
+        command = ["sh", "../record-deployed", commit, self.test]
+        done = subprocess.run(command, cwd=self.root, env=self.variables, capture_output=True, text=True)
+        assert list(self.scratch.iterdir()) == []
+        return done
+
+
+needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
+
+
+@needs_git
+def test_late_recording_replaces_that_of_a_committed_edit(tmp_path):
+    repository = Repository(tmp_path, source=".", tests=".")
+    assert "with the deployed code" in repository.check()
+    assert repository.check() == ""  # The edited code has recorded its own discount.
+    repository.git("add", ".")
+    repository.git("commit", "-m", "Add a discount")
+
+    assert repository.record_deployed("v1").returncode == 0
+
+    assert DIVERGES in repository.check()
+
+
+@needs_git
+def test_late_recording_can_be_repeated_and_keeps_uncommitted_edits(tmp_path):
+    repository = Repository(tmp_path, source="src", tests="tests")
+    repository.git("add", "src")
+    (repository.root / "notes.txt").write_text("untracked")
+    before = repository.files()
+
+    for _ in range(2):
+        done = repository.record_deployed("v1")
+        assert done.returncode == 0 and "recorded 3 commands" in done.stdout, done.stdout + done.stderr
+        after = repository.files()
+        assert before.items() < after.items()
+        assert {path.parent for path in after.keys() - before.keys()} == {repository.tests / "recordings"}
+
+    failure = repository.check()
+    assert DIVERGES in failure and "place(10)" in failure
+    shutil.copy(SHOP / "release1.py", repository.source)
+    assert repository.check() == ""
+
+
+@needs_git
+def test_late_recording_fails_and_changes_nothing_without_the_commit_or_with_newer_calls(tmp_path):
+    repository = Repository(tmp_path, source=".", tests="tests")
+    shutil.copy(SHOP / "release2.py", repository.source)
+    (repository.root / repository.test).write_text(shop_tests()[1])
+    before = repository.files()
+
+    unknown, too_new = repository.record_deployed("v2"), repository.record_deployed("v1")
+
+    assert unknown.returncode != 0 and unknown.stdout == ""
+    assert too_new.returncode != 0 and "No module named 'release2'" in too_new.stdout
+    assert repository.files() == before
 
 
 FORGOTTEN_GATES = {

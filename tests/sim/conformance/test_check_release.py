@@ -5,8 +5,10 @@ import pickle
 import warnings
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import NamedTuple
 
 import pytest
+from pydantic import BaseModel
 
 from pyraft import (
     BatchingFSM,
@@ -164,6 +166,65 @@ def test_message_falls_back_to_the_snapshots(tmp_path):
     assert "the snapshots differ at byte" in refusal(storing("new"), PUTS, tmp_path)
 
 
+def jobs(base, default, returns=lambda job: job, **given):
+    class Job(base):
+        name: str
+        timeout: int
+        if default is not None:
+            timeout = default
+
+    if base is object:
+        Job = dataclass(Job)
+
+    class Jobs(Replicated, types={"Job": Job}):
+        def __init__(self):
+            self.jobs = []
+
+        @command
+        def add(self, job):
+            self.jobs.append(job)
+            return returns(job)
+
+    return Jobs, [encode_call(Jobs.add, Job(name="mail", **given))]
+
+
+NAMES_THE_DEFAULT = "changed, added or removed the default of a field"
+
+
+@pytest.mark.parametrize("base", [object, NamedTuple, BaseModel], ids=["dataclass", "named tuple", "model"])
+@pytest.mark.parametrize(("old", "new"), [(30, 60), (60, 30), (None, 30), (30, None)])
+def test_message_names_a_changed_default_if_the_results_look_equal(base, old, new, tmp_path):
+    record(*jobs(base, old, timeout=30), tmp_path)
+    message = refusal(*jobs(base, new, timeout=30), tmp_path)
+
+    assert NAMES_THE_DEFAULT in message and "A class version does not help" in message
+    assert "in a way that is not shown" in message and "but it had" not in message
+
+
+def test_message_names_a_changed_default_if_only_the_digest_differs(tmp_path):
+    """The digest has the fields that a caller left unset, unless they are at their defaults."""
+    record(*jobs(BaseModel, 30, returns=lambda job: None), tmp_path)
+    message = refusal(*jobs(BaseModel, 60, returns=lambda job: None), tmp_path)
+
+    assert "another digest" in message and NAMES_THE_DEFAULT in message
+
+
+def test_message_blames_no_default_for_a_difference_that_it_shows(tmp_path):
+    record(*jobs(object, 30, returns=lambda job: 1), tmp_path)
+    message = refusal(*jobs(object, 30, returns=lambda job: 2), tmp_path)
+
+    assert "it returned 2, but it had returned 1\nUndo the edit" in message
+
+
+def test_message_for_new_calls_says_to_record_them_with_the_deployed_code(tmp_path):
+    first, later = (record(Tally, calls, tmp_path)[1] for calls in (VOTES, VOTES[:1]))
+
+    assert "deployed code" not in first
+    assert (
+        "record its new calls with the deployed code first, as docs/how-to/deploy-a-new-release.md" in later
+    )
+
+
 @pytest.mark.parametrize("wrap", [lambda fsm: fsm, Sessions])
 def test_result_of_a_plain_state_machine_is_compared(wrap, tmp_path):
     changed = edited(Tally, apply=lambda self, log: [Tally.apply(self, log)])
@@ -272,6 +333,47 @@ def test_retired_class_version_needs_a_recorded_migration_and_is_still_compared(
 
     assert "all rows(amount=10" in refusal(*second_ledger(None, rate=6), tmp_path)
     record(*second_ledger(None), tmp_path)
+
+
+def users(index="UNIQUE INDEX", is_retired=False):
+    class First(SqliteFSM):
+        schema = "CREATE TABLE users (email TEXT)"
+
+        @command
+        def add(self, email: str) -> None:
+            self.db.execute("INSERT OR IGNORE INTO users VALUES (?)", (email,))
+
+    class Second(First, version=2, previous=First, compatible_with=1):
+        def migrate(self, old):
+            self.db.execute(f"CREATE {index} by_email ON users (email)")
+
+    class Alone(SqliteFSM, version=2, previous=None):
+        schema = f"{First.schema}; CREATE {index} by_email ON users (email)"
+
+        @command
+        def add(self, email: str) -> None:
+            self.db.execute("INSERT OR IGNORE INTO users VALUES (?)", (email,))
+
+    if is_retired:
+        return Alone, [encode_call(Alone.add, "bob")]
+    return Second, [encode_call(First.add, "ann"), encode_call(Second.add, "bob")]
+
+
+def hashing(prefix):
+    return edited(Tally, digest=lambda self: prefix + self.snapshot()), VOTES
+
+
+@pytest.mark.parametrize(
+    ("deployed", "new"),
+    [(users(), users("INDEX")), (hashing(b"old"), hashing(b"new")), (users(), users(is_retired=True))],
+    ids=["corrected migration", "new digest", "no more old callers"],
+)
+def test_steps_for_which_the_guide_replaces_a_recording(deployed, new, tmp_path):
+    path, _ = record(*deployed, tmp_path)
+    assert "The exceptions, such as a corrected migration, are in docs/" in refusal(*new, tmp_path)
+
+    path.unlink()
+    record(*new, tmp_path)
 
 
 def test_run_ends_at_a_command_that_is_fatal_in_another_order(tmp_path):
