@@ -1,0 +1,154 @@
+"""A snapshot store in an S3 bucket. See docs/how-to/write-a-store-or-transport.md#keep-snapshots-in-a-bucket.
+
+The data of a snapshot is in the objects PREFIX/data/ID/0, 1 and so on, and PREFIX/meta/ID.json publishes it.
+No object ever changes, so boto3 can safely repeat a request whose response was lost.
+"""
+
+import errno
+import hashlib
+import json
+import secrets
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, replace
+from tempfile import TemporaryFile
+from typing import Any, BinaryIO
+
+import boto3  # type: ignore[import-untyped]
+from botocore.config import Config  # type: ignore[import-untyped]
+
+from pyraft import ConfigError, Configuration, CorruptStoreError, RaftError, Server, Suffrage
+from pyraft.snapshots import SnapshotMeta, SnapshotSink, SnapshotStore
+
+PART_BYTES = 4 * 1024 * 1024
+RETAIN = 2  # If the newest snapshot is corrupt, a server tries the previous one.
+TIMEOUTS = Config(connect_timeout=5, read_timeout=20, retries={"mode": "standard", "total_max_attempts": 4})
+
+
+class S3SnapshotStore(SnapshotStore):
+    """Keeps the snapshots of one member under ``prefix``. ``options``, such as ``endpoint_url``, go to boto3."""
+
+    def __init__(self, bucket: str, prefix: str, **options: Any) -> None:
+        self._s3 = boto3.client("s3", config=TIMEOUTS, **options)
+        self._bucket, self._prefix = bucket, prefix.rstrip("/") + "/"
+
+    def create(
+        self,
+        version: int,
+        index: int,
+        term: int,
+        configuration: Configuration,
+        configuration_index: int,
+        transport: object,
+    ) -> SnapshotSink:
+        if version != 1:
+            raise ConfigError(f"snapshot version must be 1, got {version!r}")
+        self._delete_old_snapshots()  # In close(), the deletions would delay a restore.
+        id = f"{term:020}-{index:020}-{time.time_ns():020}-{secrets.token_hex(4)}"  # The newest sorts last.
+        return S3Sink(self, SnapshotMeta(id, index, term, configuration, configuration_index, size=0))
+
+    def list(self) -> tuple[SnapshotMeta, ...]:
+        metas = []
+        for id in self._ids("meta/")[:RETAIN]:
+            with suppress(RaftError):  # Another thread has just removed this snapshot.
+                metas.append(self._read_record(id)[0])
+        return tuple(metas)
+
+    def open(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
+        meta, parts, sha256 = self._read_record(id)
+        with ExitStack() as on_error:  # A local copy stays readable after the snapshot is deleted.
+            copy, digest = on_error.enter_context(TemporaryFile()), hashlib.sha256()
+            for number in range(parts):
+                copy.write(data := self._get(f"data/{id}/{number}"))
+                digest.update(data)
+            if digest.hexdigest() != sha256:
+                raise CorruptStoreError(f"the data of snapshot {id} does not match its checksum")
+            copy.seek(0)
+            on_error.pop_all()
+        return meta, copy
+
+    def remove(self, id: str) -> None:
+        for name in (f"meta/{id}.json", *self._names(f"data/{id}/")):  # A listed snapshot must have its data.
+            self._s3.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+
+    def put(self, name: str, data: bytes) -> None:
+        self._s3.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=data)
+
+    def _get(self, name: str) -> bytes:
+        try:
+            return self._s3.get_object(Bucket=self._bucket, Key=self._prefix + name)["Body"].read()
+        except self._s3.exceptions.NoSuchKey as error:
+            raise RaftError(f"the bucket {self._bucket} has no object {self._prefix}{name}") from error
+        except Exception as error:  # This error number tells a starting server that the data may be intact.
+            raise OSError(errno.EIO, f"failed to download {self._prefix}{name}: {error}") from error
+
+    def _names(self, folder: str) -> tuple[str, ...]:
+        paginator = self._s3.get_paginator("list_objects_v2")  # A response has at most 1,000 keys.
+        pages = paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + folder)
+        return tuple(key.removeprefix(self._prefix) for key in pages.search("Contents[].Key") if key)
+
+    def _ids(self, folder: str) -> tuple[str, ...]:
+        ids = {name.split("/")[1].removesuffix(".json") for name in self._names(folder)}
+        return tuple(sorted(ids, reverse=True))
+
+    def _read_record(self, id: str) -> tuple[SnapshotMeta, int, str]:
+        meta, parts, sha256 = json.loads(self._get(f"meta/{id}.json"))
+        servers = [
+            Server(s["id"], s["address"], Suffrage(s["suffrage"])) for s in meta["configuration"]["servers"]
+        ]
+        meta |= {"configuration": Configuration(servers), "lineage": bytes.fromhex(meta["lineage"])}
+        return SnapshotMeta(**meta), parts, sha256
+
+    def _delete_old_snapshots(self) -> None:
+        """Delete everything that precedes the retained snapshots, including the data of crashed uploads."""
+        published = self._ids("meta/")
+        for id in {*published, *self._ids("data/")}:
+            if len(published) >= RETAIN and id < published[RETAIN - 1]:
+                self.remove(id)
+
+
+class S3Sink(SnapshotSink):
+    """Uploads each part once it is full, and the rest in ``flush``, so that ``close`` only has to publish."""
+
+    def __init__(self, store: S3SnapshotStore, meta: SnapshotMeta) -> None:
+        self._store, self._meta, self._state = store, meta, "open"
+        self._buffer, self._digest, self._parts, self._size = bytearray(), hashlib.sha256(), 0, 0
+
+    @property
+    def id(self) -> str:
+        return self._meta.id
+
+    def write(self, data: bytes) -> int:
+        self._check_open()
+        for offset in range(0, len(data), PART_BYTES):
+            self._buffer += data[offset : offset + PART_BYTES]
+            if len(self._buffer) >= PART_BYTES:
+                self.flush()
+        return len(data)
+
+    def flush(self) -> None:
+        if self._state == "open" and self._buffer:
+            self._store.put(f"data/{self.id}/{self._parts}", bytes(self._buffer))
+            self._digest.update(self._buffer)
+            self._parts, self._size = self._parts + 1, self._size + len(self._buffer)
+            self._buffer.clear()
+
+    def close(self) -> None:
+        if self._state == "closed":
+            return
+        self._check_open()
+        self.flush()
+        meta = asdict(replace(self._meta, size=self._size, lineage=self.lineage))
+        record = json.dumps([meta, self._parts, self._digest.hexdigest()], default=bytes.hex)
+        self._state = "in doubt"  # A request that fails can still arrive, so cancel() must keep the data.
+        self._store.put(f"meta/{self.id}.json", record.encode())
+        self._state = "closed"
+
+    def cancel(self) -> None:
+        if self._state == "open":
+            self._state = "canceled"
+            self._store.remove(self.id)
+
+    def _check_open(self) -> None:
+        if self._state != "open":
+            raise RaftError(f"the snapshot {self.id} is {self._state}")
