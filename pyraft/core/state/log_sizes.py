@@ -1,13 +1,15 @@
 """An approximate index of the log's size, used to bound the log in bytes as well as in entries.
 
 The main thread records a sample for every 64 KiB that it appends. Entries that existed at startup are scanned
-once, backward and in batches, and only as far as needed.
+once, backward and in batches, and only as far as needed. If each read costs a call of the store, the size of
+those before the snapshot is estimated instead.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from random import Random
 from typing import NamedTuple
 
 from ...log import Log
@@ -16,6 +18,7 @@ _SAMPLE_BYTES = 64 * 1024
 _LARGE_BYTES = 4096  # The average entry size above which each entry of a batch is sampled.
 _READ_BYTES = 1024 * 1024
 _MAX_BATCH_ENTRIES = 4096
+_ESTIMATE_READS = 32
 
 
 class _Sample(NamedTuple):
@@ -78,7 +81,7 @@ class LogSizes:
             self._older = ()
 
     def bytes_after(self, index: int) -> int:
-        """Return a lower bound on the size in bytes of the entries after ``index``."""
+        """Return a lower bound on the size in bytes of the entries after ``index``, unless it was estimated."""
         samples = self._samples
         if samples[0].last > index:
             samples = [*self._older, samples[0]]
@@ -132,6 +135,27 @@ class LogSizes:
             if scanned_bytes - before < _SAMPLE_BYTES:
                 batch_entries = min(2 * batch_entries, _MAX_BATCH_ENTRIES)
         self._older = older
+
+    def estimate_older(
+        self,
+        size: int,
+        first: int,
+        read: Callable[[int, int, int], Sequence[Log]],
+        rng: Random,
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        """Continue ``scan_existing`` back to index ``first``, but read only one entry of each of a few ranges.
+
+        That entry is chosen at random, because large and small commands may alternate regularly.
+        """
+        upto, end = (self._older or self._samples)[0]
+        stride = (end - first) // _ESTIMATE_READS + 1
+        while 0 < first <= end and self.total - upto <= size and not is_stopping():
+            count = min(stride, end - first + 1)
+            index = end - rng.randrange(count)
+            upto -= count * len(read(index, index, _READ_BYTES)[0].encoded)
+            end -= count
+            self._older = [_Sample(upto, end), *self._older]  # A compaction may make the next read fail.
 
 
 def _by_index(sample: _Sample) -> int:

@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 import pytest
 
 from pyraft import (
+    FSM,
     Configuration,
     CorruptStoreError,
     FSMFailedError,
@@ -27,7 +28,7 @@ from pyraft import (
 )
 from pyraft.core.rules.election import HardState
 from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state
-from pyraft.logstore import InmemStore
+from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.runtime.limits import Limits
 from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore, SnapshotMeta
@@ -60,6 +61,37 @@ def test_snapshot_contains_state_and_metadata():
         with future.open() as reader:
             assert reader.read() == b"\n".join(cluster.acknowledged)
         assert raft.status().snapshot_index == future.meta.index
+
+
+class LastSize(FSM):
+    def __init__(self):
+        self.size = 0
+
+    def apply(self, log):
+        self.size = len(log.data)
+
+    def snapshot(self):
+        return b"%d" % self.size
+
+    def restore(self, source):
+        self.size = int(source.read())
+
+
+@pytest.mark.parametrize("snapshot_bytes", [100_000, 10**9])
+def test_trailing_bytes_holds_across_restarts_on_lmdb(tmp_path, snapshot_bytes):
+    """No run alone writes ``trailing_bytes``, so each must count the entries that earlier runs have retained."""
+    settings = config(SINGLE_SERVER_TIMEOUT, trailing_bytes=1_000_000, snapshot_bytes=snapshot_bytes)
+    for run in range(1, 8):
+        parts = {"transport": InmemTransport(InmemNetwork(), "n1"), "config": settings}
+        with Raft.open(tmp_path, id="n1", fsm=LastSize(), bootstrap={"n1": "n1"}, **parts) as raft:
+            for _ in range(3):
+                raft.apply(bytes(100_000), WAIT_TIMEOUT, forward=True).result()
+            raft.snapshot().result(WAIT_TIMEOUT)
+            raft.barrier().result(WAIT_TIMEOUT)  # The compaction precedes this entry.
+        with closing(LMDBStore(tmp_path)) as store:
+            kept = [store.get_log(index) for index in range(store.first_index(), store.last_index() + 1)]
+
+        assert min(3 * run, 10) <= sum(len(log.data) == 100_000 for log in kept) <= 12
 
 
 def test_automatic_snapshots_compact_log_and_keep_trailing_entries():

@@ -10,6 +10,7 @@ from pyraft import Config, StorageError
 from pyraft.core.apply import persist
 from pyraft.core.state import node_log
 from pyraft.core.state.log_checksum import RunningChecksum
+from pyraft.core.state.log_sizes import LogSizes
 from pyraft.core.state.node_log import NodeLog
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
@@ -134,6 +135,45 @@ def test_start_reads_each_entry_once(reads):
         assert server.disk.last_index <= reads.on(server) <= server.disk.last_index + 8
 
 
+def take_snapshot(cluster, server):
+    wait_caught_up(cluster, server)
+    server.raft.snapshot().result(5)
+
+
+def test_snapshot_after_a_start_does_not_wait_for_the_retained_entries(reads):
+    with slow_cluster(limits=Limits()) as cluster:
+        write(cluster, 600)
+        _, server, _ = roles(cluster)
+        take_snapshot(cluster, server)
+        set_read_time(cluster, READ_SECONDS)
+        cluster.restart(server)
+        reads.of_entry.clear()
+
+        put(cluster, "key", "value")
+        take_snapshot(cluster, server)
+
+        assert reads.on(server) <= 64
+        assert server.disk.first_index == 1
+
+
+def test_trailing_bytes_holds_for_a_follower_that_restarts_within_one_term():
+    """Such a start reads few of the retained entries, because no new term has left a checksum among them."""
+    limit, value = 400_000, "x" * 70_000
+    with slow_cluster(limits=Limits(), trailing_bytes=limit) as cluster:
+        write(cluster, 130)  # There is a checksum at each power of two.
+        _, server, _ = roles(cluster)
+        for _ in range(5):
+            cluster.restart(server)
+            for _ in range(3):
+                put(cluster, "key", value)
+            take_snapshot(cluster, server)
+        put(cluster, "key", "the compaction precedes this command")
+        wait_caught_up(cluster, server)
+
+        kept = range(server.disk.first_index, server.disk.last_index + 1)
+        assert limit <= sum(len(server.disk.entry(index).data) for index in kept) < 1.5 * limit
+
+
 def test_compaction_reads_a_few_entries_in_each_step(reads):
     with slow_cluster(trailing_logs=50) as cluster:
         write(cluster, 700)
@@ -206,7 +246,10 @@ def test_one_read_that_outlasts_the_timeout_is_not_blamed_on_the_follower(caplog
         assert caplog.messages == []
 
 
-def test_failed_read_at_any_point_of_a_start_stops_it_or_changes_nothing():
+def test_failed_read_at_any_point_of_a_start_stops_it_or_changes_nothing(monkeypatch):
+    monkeypatch.setattr(
+        LogSizes, "estimate_older", lambda *_: None
+    )  # It runs beside the start, and may fail.
     with slow_cluster(limits=Limits()) as cluster:
         write(cluster, 10)
         _, server, _ = roles(cluster)
