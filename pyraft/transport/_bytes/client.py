@@ -134,25 +134,36 @@ def send_snapshot(
     messages, transfer = [encode_message(request)], os.urandom(8)
     chunks = endpoint.runtime.inbox(sender.what)
     ended: Future[None] = Future()
+    sender.credit_timeout = (
+        2 * timeout
+    )  # A lost chunk may fail only by its timeout, and the retry needs another.
 
-    def send_chunk(number: int, data: bytes, retries: int = _CHUNK_RETRIES) -> list[bytes]:
-        limit = timeout if data else timeout * RESPONSE_TIMEOUT_FACTOR
-        try:
-            return exchange(
-                endpoint, peer, messages, limit, ended, Transfer=transfer, Chunk=number, Data=data
-            )
-        except TransportError:
-            if not retries or ended.done():
-                raise
-        # Without retries, a large snapshot would never cross a link that loses an occasional request.
-        return send_chunk(number, data, retries - 1)
+    def send_chunk(number: int, data: bytes, limit: float) -> InstallSnapshotResponse | None:
+        """Send a chunk, at first with the timeout ``limit``, and return the peer's response if it has one."""
+        # The peer has longer to respond to the empty last chunk. One long attempt would not notice a loss in time.
+        retries = _CHUNK_RETRIES + (0 if data else RESPONSE_TIMEOUT_FACTOR)
+        while True:
+            try:
+                responses = exchange(
+                    endpoint, peer, messages, limit, ended, Transfer=transfer, Chunk=number, Data=data
+                )
+                # Repeat the chunk after the peer's error too, because the peer may notice the timeout first.
+                return decode_response(responses, 0, InstallSnapshotRequest) if responses else None
+            except TransportError:
+                if not retries or ended.done():
+                    raise
+            # Without retries, a large snapshot would never cross a link that loses an occasional request.
+            retries, limit = retries - 1, min(2 * limit, timeout)
 
     def send_chunks() -> None:
+        fitting = 0.0  # The bytes that the link has lately carried in a quarter of the timeout.
         try:
             for number, data in enumerate(iter(chunks.take, None)):
                 started = endpoint.runtime.now()
-                if responses := send_chunk(number, data):
-                    sender.finish(decode_response(responses, 0, InstallSnapshotRequest))
+                # Repeat early on a fast link. If a heartbeat was lost too, the leader soon abandons a silent transfer.
+                is_fast = 4 * len(data) < fitting
+                if response := send_chunk(number, data, timeout / 4 if is_fast else timeout):
+                    sender.finish(response)
                     return
                 # Large chunks save round trips, but on a slow link they would exceed the timeout.
                 fitting = len(data) * timeout / 4 / (endpoint.runtime.now() - started)

@@ -108,7 +108,8 @@ class Responder:
             if transfer is None:
                 if number:
                     raise TransportError("unknown snapshot transfer: the receiver may have restarted")
-                transfer = _Transfer(endpoint, request.size, max(timeout, RECEIVE_TIMEOUT_SECONDS))
+                # Outlast the sender, which repeats a lost chunk for up to two timeouts.
+                transfer = _Transfer(endpoint, request.size, max(3 * timeout, RECEIVE_TIMEOUT_SECONDS))
                 self._transfers[id_] = transfer
                 if len(self._transfers) > _MAX_TRANSFERS:
                     self._transfers.pop(next(iter(self._transfers))).source.fail("replaced by a newer one")

@@ -205,6 +205,28 @@ def test_delivery_is_denied_only_if_the_request_did_not_run(start, echo, step, f
     assert (raised.type is NotDeliveredError) == (not echo.ran)
 
 
+@pytest.mark.parametrize("failure", [NotDeliveredError, ConnectionRefusedError, "closed", "restarted"])
+@pytest.mark.parametrize("step", [4, 5, 6])
+def test_request_that_ran_is_not_denied_if_a_later_part_of_its_response_is(start, echo, step, failure):
+    transport, receiver = start(), start()
+    handler = receiver.handler
+
+    def link(data):
+        if len(transport.sent) <= step:
+            return handler(data)
+        if failure == "closed":
+            return encode_frame([], ReplyTo=decode_frame(data)[1][b"ID"], Closed=True)
+        if failure == "restarted":
+            return start().handler(data)
+        raise failure("nobody listens")
+
+    transport.link = link
+    with pytest.raises(TransportError) as raised:
+        ask(transport)
+    assert echo.ran == [LARGE]
+    assert not isinstance(raised.value, NotDeliveredError), "the caller would send the command again"
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_lost_repeated_and_reordered_parts_never_run_a_request_twice(start, echo, seed):
     rng, transport, history = random.Random(seed), start(), []

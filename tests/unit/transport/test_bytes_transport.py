@@ -234,14 +234,75 @@ def test_snapshot_survives_the_loss_of_each_chunk_and_of_each_response(loop, sto
     assert storing.stored.empty()
 
 
-@pytest.mark.parametrize(("seconds", "largest"), [(0, MIB), (500, 128 * KIB)])
-def test_chunks_grow_only_on_a_fast_link_and_the_restore_gets_longer(loop, monkeypatch, seconds, largest):
+@pytest.mark.parametrize(
+    ("number", "lost"), [(0, "response"), (1, "request"), (3, "request"), (3, "response")]
+)
+def test_snapshot_survives_a_loss_that_only_a_timeout_reveals(loop, storing, number, lost):
+    def link(data):
+        if decode_frame(data)[1].get(b"Chunk") != number or has_lost.is_set():
+            return loop.handler(data)
+        has_lost.set()
+        if lost == "response":
+            loop.handler(data)
+        return ended.wait(WAIT_TIMEOUT)
+
+    loop.link, has_lost, ended = link, threading.Event(), threading.Event()
+    data = random.Random(1).randbytes(256 * KIB + 1)  # Three chunks, and the empty one that marks the end.
+    try:
+        assert install(loop, data, timeout=1.0).success
+    finally:
+        ended.set()
+    assert has_lost.is_set()
+    assert storing.outcome() == data
+
+
+def test_chunk_is_repeated_if_the_slow_peer_notices_the_timeout_first(loop, storing):
+    def link(data):
+        if storing.may_read.is_set():
+            return loop.handler(data)
+        messages, fields = decode_frame(data)
+        fields = {name.decode(): value for name, value in fields.items() if name != b"Messages"}
+        response = loop.handler(encode_frame(messages, **{**fields, "TimeoutMs": 1}))
+        storing.may_read.set()
+        return response
+
+    loop.link = link
+    storing.may_read.clear()
+    assert install(loop, b"state").success
+    assert storing.outcome() == b"state"
+
+
+def test_peer_has_ten_timeouts_to_respond_after_the_last_byte(loop):
+    def link(data):
+        if not decode_frame(data)[1].get(b"Data") and sum(loop.timeouts[1:]) < 10 * WAIT_TIMEOUT:
+            raise TimeoutError
+        return loop.handler(data)
+
+    loop.link = link
+    assert install(loop, b"state").success
+    assert max(loop.timeouts) == WAIT_TIMEOUT, "the receiver would give up on a lost end of the stream"
+
+
+@pytest.mark.parametrize(("timeout", "text"), [(0.05, "accepted no data for 0.1 s"), (3600, "canceled")])
+def test_transfer_to_a_silent_peer_ends_after_two_timeouts_or_at_a_stop(loop, timeout, text):
+    def is_over():
+        return timeout > WAIT_TIMEOUT and bool(loop.timeouts)
+
+    ended = threading.Event()
+    loop.link = lambda data: ended.wait(WAIT_TIMEOUT)
+    with pytest.raises(TransportError, match=text):
+        loop.install_snapshot(peer_of(loop), snapshot(MIB), io.BytesIO(bytes(MIB)), timeout, is_over)
+    ended.set()
+
+
+@pytest.mark.parametrize(("seconds", "largest", "timeout"), [(0, MIB, 375), (500, 128 * KIB, 1500)])
+def test_chunks_grow_and_are_repeated_early_only_on_a_fast_link(loop, monkeypatch, seconds, largest, timeout):
     sizes, now = [], ThreadRuntime.now
     monkeypatch.setattr(ThreadRuntime, "now", lambda self: now(self) + seconds * len(sizes))
     loop.link = lambda data: sizes.append(len(decode_frame(data)[1][b"Data"])) or loop.handler(data)
     assert install(loop, bytes(2 * MIB), timeout=1500).success
     assert max(sizes) == largest
-    assert loop.timeouts[-2:] == [1500, 15_000]
+    assert (loop.timeouts[0], loop.timeouts[-2]) == (1500, timeout)
 
 
 def test_chunk_after_a_gap_is_rejected(loop):
@@ -270,7 +331,7 @@ def test_abandoned_transfer_times_out(loop, storing, monkeypatch):
     monkeypatch.setattr(server, "RECEIVE_TIMEOUT_SECONDS", 0.01)
     with suppress(TransportError):
         chunk(loop, 0, TimeoutMs=10)
-    assert "no data received" in str(storing.outcome())
+    assert "no data received for 0.03 s" in str(storing.outcome())
 
 
 def test_oldest_transfer_makes_room_for_a_new_one(loop, storing):
