@@ -83,4 +83,4 @@ def test_own_and_inherited_names_of_the_base_class_stay_reserved(root, mark):
         names.remove("digest")
     for name in names:
         with pytest.raises(ConfigError, match=f"Users.{name} shadows a method"):
-            type("Users", (root,), {name: mark(method)})
+            type("Users", (root,), {"add": command(method), name: mark(method)})
