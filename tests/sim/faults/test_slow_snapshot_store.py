@@ -133,8 +133,11 @@ def test_followers_that_apply_more_during_the_upload_cause_no_transfer(bucket):
         script.until(lambda: script.n2.raft.applied_index == 4)
         load.release()
 
-        restored.result(60)
-        script.run(2 * TIMEOUT)
+        script.until(lambda: script.restore_indexes, 20.0)
+        written = n1.raft.apply(encode_command("new", ("put", "2")))
+
+        written.result(60)  # A transfer would reject this command.
+        restored.result(0)
         assert (script.leader(), n1.raft.term) == (n1, 2)
 
 
@@ -162,6 +165,15 @@ def test_others_take_over_from_a_hung_upload_once_the_leader_is_asked_to_stop(bu
 
         script.until(lambda: is_leading(n2) or is_leading(n3))
         script.put("new", "2")
+
+
+def test_leader_gives_way_if_the_disk_of_a_built_in_store_hangs():
+    with RestoreScript() as (script, n1, n2, n3):
+        Holds(script).at_disk_point(n1, "before snapshot", "-main")
+
+        restore(n1)
+
+        script.until(lambda: is_leading(n2) or is_leading(n3))
 
 
 def test_leader_still_gives_way_for_its_log_after_an_upload(bucket):
