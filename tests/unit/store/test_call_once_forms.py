@@ -60,6 +60,7 @@ VALUES = ["0", "False", "0.0", "''", "b''", "None", "[]", "1", "True", "1.0", "'
         (", *, last=0", [", last={}"]),
         (", a=0, last=0", [", 0, {}", ", last={}"]),
         (", a=0, last=0", [", 1, {}", ", last={}, a=1"]),
+        (", a=0, b=0, last=0", [", 0, 0, {}"]),
         (", a=0, b=0, *, last=0", [", 1, 0, last={}", ", 1, last={}"]),
     ],
 )
@@ -77,7 +78,8 @@ def test_request_with_another_last_argument_is_never_a_repetition(parameters, ca
 @pytest.mark.parametrize("last", VALUES[1:])
 def test_request_that_sets_a_new_last_parameter_does_not_repeat_one_from_before_the_release(last):
     assert matches(("", ""), (", last=0", ", 0"))
-    assert not matches(("", ""), (", last=0", f", {last}"))
+    for parameter in ", last=0", ", last":
+        assert not matches(("", ""), (parameter, f", {last}"))
 
 
 def test_forms_are_bounded_and_differ_only_in_the_hash_of_the_request():
