@@ -134,9 +134,8 @@ def send_snapshot(
     messages, transfer = [encode_message(request)], os.urandom(8)
     chunks = endpoint.runtime.inbox(sender.what)
     ended: Future[None] = Future()
-    sender.credit_timeout = (
-        2 * timeout
-    )  # A lost chunk may fail only by its timeout, and the retry needs another.
+    # A lost chunk may fail only by its timeout, and the repetition needs another one.
+    sender.credit_timeout = 2 * timeout
 
     def send_chunk(number: int, data: bytes, limit: float) -> InstallSnapshotResponse | None:
         """Send a chunk, at first with the timeout ``limit``, and return the peer's response if it has one."""
