@@ -1,4 +1,6 @@
-"""A ``SqliteFSM`` moves to cluster version 7 under load, with one return to the earlier release on the way."""
+"""A ``SqliteFSM`` is upgraded member by member: to cluster version 7 under load, and through repairs of its indexes."""
+
+# ruff: noqa: S608  (the commands are SQL text)
 
 import sys
 from contextlib import contextmanager
@@ -108,3 +110,70 @@ def test_rolling_up_back_and_up_again_loses_nothing_and_changes_the_rules_at_onc
             with Client(address, timeout=WAIT_TIMEOUT, follow=False) as reader:
                 assert list(map(list, reader.call(ledger.all).result())) == acknowledged
         assert "3 of 3" in pyraft("verify", "--timeout", WAIT_TIMEOUT, servers=members)
+
+
+REPAIRING = "d3480bd1"  # A later development version, the first that repairs indexes.
+INDEXED_LEDGER = """
+from pathlib import Path
+
+from pyraft import command
+from pyraft.store import SqliteFSM
+
+class First(SqliteFSM):
+    schema = '''
+        CREATE TABLE entries (name UNIQUE, round);
+        CREATE INDEX current ON entries (name) WHERE is_current(round);
+    '''
+
+    def configure(self, connection):
+        # The file stands for a release that changes the function on every member.
+        connection.create_function("is_current", 1, lambda round: Path(round).exists(), deterministic=True)
+
+    @command
+    def run(self, sql: str) -> int:
+        return self.db.execute(sql).rowcount
+
+class Ledger(First, version=2, previous=First, compatible_with=1):
+    def migrate(self, old):
+        self.db.execute("DELETE FROM entries WHERE name = 'migration'")
+        self.db.execute("ALTER TABLE entries ADD note")
+"""
+
+
+def test_old_and_new_members_stay_equal_through_a_migration_and_repairs(tmp_path, monkeypatch):
+    (tmp_path / "ledger.py").write_text(INDEXED_LEDGER)
+    monkeypatch.chdir(tmp_path)
+    first = run_path("ledger.py", run_name="ledger")["First"]
+    peers = {f"n{number}": port for number, port in enumerate(free_ports(3), 1)}
+    members = [Member(tmp_path, id, free_ports(1)[0], peers, code_of(REPAIRING)) for id in peers]
+    for member in members:
+        member.command.append("--hold-migrations")
+
+    def run(sql):
+        return client.call(first.run, sql).result()
+
+    def verify():
+        assert "3 of 3" in pyraft("verify", "--timeout", WAIT_TIMEOUT, servers=members)
+
+    addresses = [member.clients for member in members]
+    with settled(members), Client(addresses, ttl=WAIT_TIMEOUT, timeout=WAIT_TIMEOUT) as client:
+        for repairs, (member, name) in enumerate(
+            zip(members, ["command", "migration", "last"], strict=True), 1
+        ):
+            run(f"INSERT INTO entries (name, round) VALUES ('{name}', '{name}'), ('{name} kept', '{name}')")
+            member.process.terminate()
+            member.process.communicate(timeout=WAIT_TIMEOUT)
+            member.code = PROJECT
+            member.start()
+            eventually(lambda member=member: is_ready(member), "the member is ready", pause=0.1)
+            verify()  # Every member has applied the rows before the function changes.
+            (tmp_path / name).touch()
+            if name == "migration":
+                client.migrate().result()
+            assert run(f"DELETE FROM entries WHERE name = '{name}'") == (name != "migration")
+            through_index = "UPDATE entries INDEXED BY current SET name = name WHERE is_current(round)"
+            assert run(through_index) == repairs
+            verify()
+        assert run("UPDATE entries SET note = 1") == 3
+    assert "rebuilding all indexes" in members[2].log.read_text()
+    assert "rebuilding the indexes" in members[0].log.read_text()

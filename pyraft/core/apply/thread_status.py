@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from ...log import Log
 from ...runtime.cpu_usage import UserCode
@@ -16,7 +17,7 @@ class ThreadStatus:
     Attributes:
         is_busy: Whether the thread is handling an event.
         is_restoring: Whether that event is a restore, which may rightly take minutes without visible progress.
-        is_migrating: The same for a migration or its trial.
+        operation: The name of another such operation that the state machine is running, or None.
         applying: The entries that are being applied.
         steps: A count of the progress that the applied index does not show.
         stopping: Whether nothing more may be applied.
@@ -31,7 +32,7 @@ class ThreadStatus:
         self.user_code = user_code
         self.is_busy = False
         self.is_restoring = False
-        self.is_migrating = False
+        self.operation: str | None = None
         self.applying: Sequence[Log] = ()
         self.steps = 0
         self._started_index = 0  # the first command of the latest call of a batching or on-disk FSM
@@ -60,8 +61,13 @@ class ThreadStatus:
     def step(self) -> None:
         self.steps += 1
 
-    def set_migrating(self, is_running: bool) -> None:
-        self.is_migrating = is_running
+    @contextmanager
+    def running(self, operation: str) -> Iterator[None]:
+        outer, self.operation = self.operation, operation
+        try:
+            yield
+        finally:
+            self.operation = outer
 
     def start_call_at(self, index: int) -> None:
         self._started_index = index

@@ -84,9 +84,7 @@ class ProgressMonitor:
         self._fsm_samples = (self._fsm_samples if position == self._fsm_position else 0) + has_work
         self._fsm_position = position
         if self._fsm_samples > _STALL_SAMPLES:
-            operation = (
-                "restore" if fsm.status.is_restoring else "migration" if fsm.status.is_migrating else None
-            )
+            operation = "restore" if fsm.status.is_restoring else fsm.status.operation
             self._fsm_problem = (
                 f"the state machine has made no progress for {(self._fsm_samples - 1) * _INTERVAL:.0f} s "
                 f"{fsm.status.describe_work()}: {_application_frames(self._read(stack))}. {_advice(operation)}"

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import sqlite3
 from collections import defaultdict
-from itertools import count
 
-from .statements import alteration_of, quote
+from .statements import alteration_of, quote, verb_of
 
 _KEYS = """
     SELECT t.name, k.id, k."table", k."from", k."to" FROM sqlite_master t, pragma_foreign_key_list(t.name) k
@@ -20,7 +19,6 @@ _UNIQUE_INDEXES = """
     SELECT i.name FROM sqlite_master t, pragma_index_list(t.name) i WHERE t.type = 'table' AND t.rootpage AND i."unique"
 """
 _FAILED = "the check of foreign keys after the migration failed"
-_runs = count()
 
 
 class MigrationChanges:
@@ -28,7 +26,6 @@ class MigrationChanges:
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         """Start from the current schema."""
-        self._comment = f"/* migration {next(_runs)} */"
         self._old_tables = {name.lower() for name, _ in _definitions(cursor, "table")}
         self._unique_indexes = {name.lower() for (name,) in cursor.execute(_UNIQUE_INDEXES)}
         # REPLACE makes an insert or an update delete rows, which the authorizer does not report. It may be in a
@@ -41,13 +38,6 @@ class MigrationChanges:
         self._inserted: set[str] = set()
         self._deleted: set[str] = set()  # Also the tables that have lost a unique index.
         self._updated: defaultdict[str, set[str]] = defaultdict(set)
-
-    def uncached(self, sql: str) -> str:
-        """Return a text for ``sql`` that ``sqlite3`` has not compiled before this migration.
-
-        The authorizer runs only during a compilation, so the checked keys would otherwise depend on the cache.
-        """
-        return self._comment + sql
 
     def record(self, action: int, first: str, second: str, sql: str) -> None:
         """Record a call of the authorizer for the statement ``sql``."""
@@ -67,7 +57,9 @@ class MigrationChanges:
                 return
             case _:
                 return
-        self._may_replace = self._may_replace or "replace" in sql.lower()
+        # A read reports writes too, but only if it is the connection's first use of a virtual table.
+        if "replace" in sql.lower() and verb_of(sql) not in ("select", "pragma"):
+            self._may_replace = True
 
     def _record_alteration(self, table: str, kind: str) -> None:
         # After a rename, the names of the updated columns would no longer match those in the keys.

@@ -92,11 +92,13 @@ class Journal:
     def repeat(self, entries: Iterable[Any]) -> None:
         """Run the statements among ``entries`` again, and raise sqlite3.Error if one has another outcome."""
         self.running.remaining = iter(entries)
+        # The statement that lost the transaction may still be running. It must not collect the results of a REINDEX.
+        was_recording, self.running.is_recording = self.running.is_recording, False
         try:
             if self._repeat_until_result(self.running.remaining) is not _END:
                 raise sqlite3.InternalError("a statement called fewer functions than before")
         finally:
-            self.running.remaining = None
+            self.running.remaining, self.running.is_recording = None, was_recording
 
     def _repeat_until_result(self, entries: Iterator[Any]) -> Any:
         for entry in entries:
@@ -104,7 +106,11 @@ class Journal:
                 return entry
             try:
                 self._execute(entry)
-            except sqlite3.Error as error:
+            except MemoryError:
+                raise
+            except (
+                Exception
+            ) as error:  # A statement that did not compile may be cached now, and fail to bind.
                 if not entry.has_failed or self._is_fatal(error) or not self._connection.in_transaction:
                     raise
             else:

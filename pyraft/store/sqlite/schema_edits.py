@@ -47,6 +47,7 @@ class SchemaEdits:
             with suppress(Exception):  # It may expect a file, or the tables.
                 configure(connection)
             connection.set_authorizer(None)
+            connection.execute("PRAGMA trusted_schema = ON")  # As for the member's own connections.
             connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)  # The script must not write to any file.
             connection.text_factory = str
             cursor = sqlite3.Cursor(connection)

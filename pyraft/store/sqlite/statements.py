@@ -12,6 +12,9 @@ _TOKEN = re.compile(
     re.ASCII | re.DOTALL | re.VERBOSE,
 )
 
+READS_ONLY = re.compile(r"\s*(SELECT|PRAGMA(?!.*user_version))\b", re.IGNORECASE | re.DOTALL)
+"""Matches the statements that need no transaction outside a command."""
+
 
 def tokens(sql: str) -> list[str]:
     """Return the words, quoted texts and punctuation of a statement, without its comments and semicolons."""
@@ -24,6 +27,13 @@ def verb_of(sql: str) -> str:
     verb = next((match[1].lower() for match in _TOKEN.finditer(sql) if match[1] not in (None, ";")), "")
     is_select = verb == "with" and {"into", "update", "delete"}.isdisjoint(tokens(sql.lower()))
     return "select" if is_select or verb == "values" else verb
+
+
+@lru_cache(maxsize=128)
+def may_change_schema(sql: str) -> bool:
+    """Return whether a statement can change the schema, or the statistics that SQLite loads with it."""
+    verb = verb_of(sql)
+    return verb in ("create", "alter", "drop") or (verb != "select" and "sqlite_stat" in sql.lower())
 
 
 def quote(name: str) -> str:

@@ -11,6 +11,7 @@ import pytest
 from pyraft import Client, Replicated, command, query
 from pyraft.cli.main import main
 from pyraft.core.coordination import progress
+from pyraft.store import SqliteFSM
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.mounted_apps import running_apps
@@ -108,3 +109,48 @@ def test_a_stuck_migration_is_reported(tmp_path, capsys):
             check_views(server, capsys, "down")
         finally:
             RELEASE.set()
+
+
+class Numbers(SqliteFSM):
+    schema = """
+        CREATE TABLE numbers (value);
+        CREATE INDEX chosen ON numbers (value) WHERE is_chosen(value);
+        INSERT INTO numbers VALUES (1), (2);
+    """
+    is_upgraded = False
+
+    def configure(self, connection):
+        def is_chosen(value):
+            if self.is_upgraded and value == 2:  # Only the repair reads this row.
+                RELEASE.wait(100)
+            return self.is_upgraded
+
+        connection.create_function("is_chosen", 1, is_chosen, deterministic=True)
+
+    @command
+    def remove_first(self) -> int:
+        return self.db.execute("DELETE FROM numbers WHERE rowid = 1").rowcount
+
+    @command
+    def hang(self) -> None:
+        RELEASE.wait(100)
+
+
+def test_only_a_running_repair_of_indexes_gets_the_advice_to_wait(tmp_path):
+    numbers = Numbers()
+    with running(tmp_path, 1, fsm=numbers) as (server,), server.client(timeout=WAIT_TIMEOUT) as client:
+        numbers.is_upgraded = True
+
+        def report_during(method):
+            RELEASE.clear()
+            future = client.call(method)
+            try:
+                eventually(lambda: "`RELEASE.wait(100)`" in str(server.raft.status().problems), "it is stuck")
+                return " ".join(server.raft.status().problems)
+            finally:
+                RELEASE.set()
+                future.result()
+
+        report = report_during(Numbers.remove_first)
+        assert "A repair of the indexes is in progress" in report and "restart" not in report
+        assert "restart this server" in report_during(Numbers.hang)

@@ -13,6 +13,7 @@ from pyraft.store import SqliteFSM
 pytestmark = pytest.mark.version_dependent
 
 HEADER = ("application_id", "default_cache_size", "schema_version", "user_version", "page_count")
+COMMIT_IF_OPEN = "COMMIT TRANSACTION"  # A reader has no transaction to commit.
 
 
 class Bookings(SqliteFSM):
@@ -28,8 +29,12 @@ class Bookings(SqliteFSM):
         self.statements = statements
 
     def configure(self, connection):
+        connection.create_function("fold", 1, str.casefold, deterministic=True)
         for sql in self.statements:
-            connection.execute(sql).fetchall()
+            if sql.endswith(";"):
+                connection.executescript(sql)
+            elif sql != COMMIT_IF_OPEN or connection.in_transaction:
+                connection.execute(sql).fetchall()
 
     @command
     def run(self, sql: str) -> None:
@@ -147,3 +152,75 @@ def test_date_functions_work_in_an_untrusted_schema(tmp_path, is_new):
             fsm.run(sql)
         with pytest.raises(sqlite3.IntegrityError):
             fsm.run("INSERT INTO bookings VALUES ('May 1')")
+
+
+@pytest.mark.parametrize("has_authorizer", [False, True])
+def test_readers_load_every_schema_that_the_writer_accepts(tmp_path, monkeypatch, has_authorizer):
+    def configure(self, connection, configure=Bookings.configure):
+        if has_authorizer:
+            connection.set_authorizer(lambda *_: sqlite3.SQLITE_OK)
+        configure(self, connection)
+
+    monkeypatch.setattr(Bookings, "configure", configure)
+    reads = [] if has_authorizer else ["SELECT * FROM sqlite_master"]
+    for name in "first", "restarted":
+        with opened(tmp_path, "PRAGMA trusted_schema = OFF", *reads) as fsm:
+            fsm.run(f"CREATE INDEX {name} ON rooms (fold(name))")
+            assert fsm.reader().execute("SELECT * FROM rooms").fetchall() == []
+            assert fsm.digest()()
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        ["CREATE TEMP VIEW chosen AS SELECT 'blue' AS name"],
+        ["CREATE TEMP TABLE chosen (name)", "INSERT INTO chosen VALUES ('blue')"],
+        ["ATTACH ':memory:' AS other", "CREATE TABLE other.chosen AS SELECT 'blue' AS name"],
+        ["CREATE TEMP TABLE chosen AS SELECT 'blue' AS name", "CREATE TABLE IF NOT EXISTS rooms (name)"],
+        [
+            "CREATE TEMP VIEW chosen AS SELECT 'blue' AS name",
+            "CREATE TEMP TRIGGER added AFTER INSERT ON main.rooms BEGIN SELECT 1; END",
+        ],
+    ],
+)
+def test_commit_keeps_what_leaves_the_database_alone(tmp_path, caplog, statements):
+    with opened(tmp_path):
+        pass
+    with opened(tmp_path, *statements, COMMIT_IF_OPEN) as fsm:
+        fsm.run("INSERT INTO rooms SELECT name FROM chosen")
+        assert fsm.db.execute("SELECT name FROM rooms").fetchall() == [("blue",)]
+    assert caplog.text == ""
+
+
+def test_temporary_view_does_not_let_a_write_through(tmp_path):
+    with opened(tmp_path):
+        pass
+    writes = ["INSERT INTO rooms VALUES (1)", "COMMIT"] * 2
+    with opened(tmp_path, "CREATE TEMP VIEW one AS SELECT 1", *writes) as fsm:
+        assert fsm.db.execute("SELECT * FROM rooms").fetchall() == []
+
+
+@pytest.mark.parametrize("separately", [False, True])
+def test_pragmas_work_in_a_script_and_after_a_comment(tmp_path, caplog, separately):
+    settings = {
+        "page_size": 8192,
+        "auto_vacuum": 1,
+        "foreign_keys": 0,
+        "journal_mode": "wal",
+        "synchronous": 1,
+    }
+    statements = [f"-- a comment\nPRAGMA {name} = {value}" for name, value in settings.items()]
+    statements += ["/* a read */ SELECT 1", "PRAGMA user_version", "PRAGMA cache_size = 123"]
+    for _ in range(2):
+        with opened(tmp_path, *(statements if separately else [";\n".join(statements) + ";"])) as fsm:
+            for name in "page_size", "auto_vacuum":
+                assert fsm.reader().execute(f"PRAGMA {name}").fetchall() == [(settings[name],)]
+            assert fsm.db.execute("PRAGMA cache_size").fetchall() == [(123,)]
+            fsm.run("CREATE TABLE IF NOT EXISTS guests (room REFERENCES missing)")
+            fsm.run("INSERT INTO guests VALUES (1)")
+    assert caplog.text == ""
+
+
+def test_write_in_a_script_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="must not change"):
+        opened(tmp_path, "CREATE TABLE other (a); PRAGMA cache_size = 123;")

@@ -16,7 +16,7 @@ from tests.support.sqlite_members import Member
 
 pytestmark = pytest.mark.version_dependent
 
-REPAIR = "rebuilding all indexes"
+REPAIR = "rebuilding the indexes"
 DELETE = "DELETE FROM prices WHERE id = 2"
 UNDONE = "INSERT OR ROLLBACK INTO prices VALUES (1, 0)"
 NOT_UNIQUE_LATER = [
@@ -198,3 +198,64 @@ def test_damaged_table_still_stops_its_member(start, is_stale, caplog):
     with pytest.raises(sqlite3.DatabaseError, match="malformed"):
         member.commit()
     assert REPAIR not in caplog.text
+
+
+def replace_root_page(member, table, content=None):
+    """Write ``content`` to the first page of ``table`` while the member is stopped, and return what it replaces."""
+    [(page,)] = member.rows(f"SELECT rootpage FROM sqlite_master WHERE name = '{table}'")  # noqa: S608
+    member.close()
+    directory = Path(member.directory)
+    with (directory / (directory / "CURRENT").read_text().strip()).open("r+b") as file:
+        file.seek((page - 1) * 4096)
+        replaced = file.read(4096)
+        file.seek((page - 1) * 4096)
+        file.write(content or replaced)
+    member.open(Prices())
+    return replaced
+
+
+@pytest.mark.parametrize("has_computed_indexes", [False, True])
+@pytest.mark.parametrize("index", ["CREATE INDEX by_owner ON accounts (owner)", "SELECT 1"])
+def test_lost_write_under_a_plain_index_stops_the_member(start, caplog, index, has_computed_indexes):
+    before = [f"CREATE TABLE accounts (owner {'UNIQUE' * ('INDEX' not in index)}, cents)", index]
+    before += [] if has_computed_indexes else ["DROP INDEX by_gross", "DROP INDEX rounded"]
+    member = start("damaged", is_stale=False, before=before)
+    old_page = replace_root_page(member, "accounts")
+    member.call(Prices.run, "INSERT INTO accounts VALUES ('bob', 500)")
+    replace_root_page(member, "accounts", old_page)
+    for _ in range(2):  # A restart does not hide the damage either.
+        with pytest.raises(sqlite3.DatabaseError, match="malformed"):
+            member.call(Prices.run, "INSERT INTO audit SELECT cents FROM accounts WHERE owner = 'bob'")
+        member.close()
+        member.open(Prices())
+    assert (REPAIR in caplog.text) is has_computed_indexes
+
+
+def test_only_indexes_that_depend_on_a_function_or_a_collation_are_rebuilt(start, caplog):
+    before = [
+        "CREATE TABLE pragma_index_list (a, b COLLATE nocase UNIQUE, kept AS (a + 1) STORED, derived AS (a + 2))",
+        "CREATE INDEX plain ON pragma_index_list (a DESC, b COLLATE binary, kept)",
+        "CREATE INDEX collated ON pragma_index_list (a COLLATE rtrim)",
+        "CREATE INDEX 'gener\"ated' ON pragma_index_list (a, derived)",
+        "CREATE TABLE keyed (name COLLATE nocase PRIMARY KEY, a) WITHOUT ROWID",
+        "CREATE INDEX with_key ON keyed (a)",
+        "CREATE INDEX by_net ON prices (net)",
+    ]
+    start("stale", is_stale=True, before=before).call(Prices.run, DELETE)
+    names = 'by_gross, collated, gener"ated, rounded, sqlite_autoindex_pragma_index_list_1, with_key'
+    assert f"can become stale: {names}\n" in caplog.text
+
+
+def test_index_that_cannot_be_rebuilt_keeps_its_entries(start):
+    before = [*NOT_UNIQUE_LATER[:2], "INSERT INTO codes VALUES (2), (1)"]
+    member = start("stale", is_stale=True, before=before)
+    member.call(Prices.run, DELETE)
+    assert member.rows("SELECT rowid FROM codes INDEXED BY a_unique WHERE gross(code) % 10 = 0") == [(2,)]
+
+
+def test_repair_is_committed_only_with_its_entry(start):
+    member = start("stale", is_stale=True)
+    member.call(Prices.run, DELETE)
+    member.close()
+    member.open(Prices())
+    assert not is_whole(member)

@@ -1,0 +1,110 @@
+"""Keeps what a connection remembers of an earlier schema from changing the effect of an entry.
+
+A member that has just restarted remembers nothing, so after a change of the schema, every member does as it would:
+
+- ``sqlite3`` caches statements by their text, and SQLite finds out that a statement has become invalid only when it
+  runs. An ``executemany`` without rows would succeed, and a wrong parameter would raise another error. The statements
+  therefore get a new text.
+- SQLite keeps the statistics of an imported database in memory after they have left the file. They decide the order
+  of a join, so the schema is loaded again.
+
+Nothing changes for a statement that the same entry has already used, because all members have compiled it. Earlier
+releases agree on its effect, and may be running beside this one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from typing import Any, TypeVar
+
+from .statements import may_change_schema
+
+T = TypeVar("T")
+
+_MAX_TEXTS = 1000  # A migration may generate millions of statements.
+
+# SQLite loads the schema again when it undoes a change to it. PRAGMA writable_schema = RESET would do that too,
+# but a later rollback would then leave the transaction's own tables in memory.
+_RELOAD = (
+    "SAVEPOINT _pyraft_reload",
+    "CREATE TABLE _pyraft._pyraft_reload (unused)",
+    "ROLLBACK TO _pyraft_reload",
+    "RELEASE _pyraft_reload",
+)
+
+
+class SchemaCache:
+    """Follows the changes that entries make to the schema of one connection."""
+
+    def __init__(self, run: Callable[[str], list[Any]]) -> None:
+        """``run`` runs one of pyraft's own statements, and returns its rows."""
+        self._run = run
+        self._numbers = count(1)
+        self._prefix = ""
+        """A comment that no statement of an earlier schema has. SQLite does not store it with a definition."""
+        self._texts: dict[str, str] = {}
+        """The text with which the running entry has first used each statement."""
+        self._has_entries = False
+        self._has_changed = False
+        """Whether the latest entry has changed the schema."""
+        self._has_statistics = False
+        self.needs_reload = False
+        """Whether ``take_reload`` is due before the next entry or commit."""
+
+    def find_statistics(self) -> None:
+        """Look for statistics. Only an import brings them, and it opens a new connection."""
+        self._has_statistics = bool(self._run("SELECT 1 FROM main.sqlite_master WHERE name = 'sqlite_stat1'"))
+
+    def start_entry(self) -> None:
+        if self._has_changed:  # The change may have been undone since.
+            self._renew_prefix()
+        self._has_entries, self._has_changed = True, False
+        self._texts.clear()
+
+    def step_for(self, execute: Callable[[str, Any], T], sql: str, parameters: Any) -> Callable[[], T]:
+        """Return the call that passes a statement of the application to a cursor's ``execute`` or ``executemany``."""
+        if not (self._has_entries and isinstance(sql, str)):  # sqlite3 reports a wrong type.
+            return partial(execute, sql, parameters)
+        if len(self._texts) > _MAX_TEXTS:
+            self._texts.popitem()
+        step = partial(execute, self._texts.setdefault(sql, self._prefix + sql), parameters)
+        return partial(self._run_change, step, sql) if may_change_schema(sql) else step
+
+    def _run_change(self, step: Callable[[], T], sql: str) -> T:
+        # Some applications run CREATE TABLE IF NOT EXISTS in every command, which must not empty the cache.
+        before, is_unchanged = self._run("PRAGMA schema_version"), False
+        try:
+            result = step()
+            is_unchanged = "sqlite_stat" not in sql.lower() and before == self._run("PRAGMA schema_version")
+            return result
+        finally:
+            if not is_unchanged:
+                self._record_change()
+
+    @contextmanager
+    def migrating(self, is_trial: bool) -> Iterator[None]:
+        """Compile every statement of a migration anew, so that the authorizer reports all that it may change."""
+        self.start_entry()
+        earlier = self._prefix
+        self._record_change()
+        try:
+            yield
+        finally:
+            if is_trial:  # Members run a trial at different log indexes, so it must leave no trace.
+                self._prefix, self._has_changed, self.needs_reload = earlier, False, False
+            self.start_entry()
+
+    def take_reload(self) -> tuple[str, ...]:
+        """Return the statements that load the schema again. They must run while no cursor is open."""
+        self.needs_reload = False
+        return _RELOAD
+
+    def _record_change(self) -> None:
+        self._renew_prefix()
+        self._has_changed, self.needs_reload = True, self._has_statistics
+
+    def _renew_prefix(self) -> None:
+        self._prefix = f"/* schema {next(self._numbers)} */"
