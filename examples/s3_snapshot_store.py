@@ -22,7 +22,7 @@ from pyraft.snapshots import SnapshotMeta, SnapshotSink, SnapshotStore
 
 PART_BYTES = 4 * 1024 * 1024
 RETAIN = 2  # If the newest snapshot is corrupt, a server tries the previous one.
-TIMEOUTS = Config(connect_timeout=5, read_timeout=20, retries={"mode": "standard", "total_max_attempts": 4})
+TIMEOUTS = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 4})
 
 
 class S3SnapshotStore(SnapshotStore):
