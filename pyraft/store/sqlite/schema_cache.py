@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from itertools import count
 from typing import Any, TypeVar
 
@@ -45,6 +45,8 @@ class SchemaCache:
         self._numbers = count(1)
         self._prefix = ""
         """A comment that no statement of an earlier schema has. SQLite does not store it with a definition."""
+        self._describe = lru_cache(128)(lambda sql: (self._prefix + sql, may_change_schema(sql)))
+        """Returns a statement's text with the prefix, and whether it may change the schema."""
         self._texts: dict[str, str] = {}
         """The text with which the running entry has first used each statement."""
         self._has_entries = False
@@ -70,8 +72,9 @@ class SchemaCache:
             return partial(execute, sql, parameters)
         if len(self._texts) > _MAX_TEXTS:
             self._texts.popitem()
-        step = partial(execute, self._texts.setdefault(sql, self._prefix + sql), parameters)
-        return partial(self._run_change, step, sql) if may_change_schema(sql) else step
+        text, may_change = self._describe(sql)
+        step = partial(execute, self._texts.setdefault(sql, text), parameters)
+        return partial(self._run_change, step, sql) if may_change else step
 
     def _run_change(self, step: Callable[[], T], sql: str) -> T:
         # Some applications run CREATE TABLE IF NOT EXISTS in every command, which must not empty the cache.
@@ -94,7 +97,8 @@ class SchemaCache:
             yield
         finally:
             if is_trial:  # Members run a trial at different log indexes, so it must leave no trace.
-                self._prefix, self._has_changed, self.needs_reload = earlier, False, False
+                self._use_prefix(earlier)
+                self._has_changed = self.needs_reload = False
             self.start_entry()
 
     def take_reload(self) -> tuple[str, ...]:
@@ -107,4 +111,8 @@ class SchemaCache:
         self._has_changed, self.needs_reload = True, self._has_statistics
 
     def _renew_prefix(self) -> None:
-        self._prefix = f"/* schema {next(self._numbers)} */"
+        self._use_prefix(f"/* schema {next(self._numbers)} */")
+
+    def _use_prefix(self, prefix: str) -> None:
+        self._prefix = prefix
+        self._describe.cache_clear()

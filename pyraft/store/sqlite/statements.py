@@ -29,7 +29,6 @@ def verb_of(sql: str) -> str:
     return "select" if is_select or verb == "values" else verb
 
 
-@lru_cache(maxsize=128)
 def may_change_schema(sql: str) -> bool:
     """Return whether a statement can change the schema, or the statistics that SQLite loads with it."""
     verb = verb_of(sql)
