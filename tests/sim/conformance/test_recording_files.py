@@ -57,7 +57,7 @@ def test_fields_of_a_later_release_are_ignored(path):
 
 def test_results_that_another_release_hashed_in_its_own_way_are_not_compared(path):
     rewrite(path, lambda rows: rows[1].update(result="0" * len(rows[1]["result"])))
-    assert "but it had" in refusal(Tally, VOTES, path.parent)
+    assert "differs from the recording" in refusal(Tally, VOTES, path.parent)
     rewrite(path, lambda rows: rows[1].update(scheme=99))
     check_release(Tally, VOTES, path.parent)
 
