@@ -81,6 +81,6 @@ def test_own_and_inherited_names_of_the_base_class_stay_reserved(root, mark):
     assert {"apply", "snapshot", "restore", "is_fatal"} <= names
     if root is Replicated:  # Verification never calls a subclass's digest.
         names.remove("digest")
-    for name in names:
+    for name in names | {"__init__", "__eq__"}:
         with pytest.raises(ConfigError, match=f"Users.{name} shadows a method"):
             type("Users", (root,), {"add": command(method), name: mark(method)})
