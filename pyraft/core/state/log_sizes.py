@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from random import Random
 from typing import NamedTuple
 
 from ...log import Log
@@ -141,7 +140,7 @@ class LogSizes:
         size: int,
         first: int,
         read: Callable[[int, int, int], Sequence[Log]],
-        rng: Random,
+        randrange: Callable[[int], int],
         is_stopping: Callable[[], bool],
     ) -> None:
         """Continue ``scan_existing`` back to index ``first``, but read only one entry of each of a few ranges.
@@ -152,7 +151,7 @@ class LogSizes:
         stride = (end - first) // _ESTIMATE_READS + 1
         while 0 < first <= end and self.total - upto <= size and not is_stopping():
             count = min(stride, end - first + 1)
-            index = end - rng.randrange(count)
+            index = end - randrange(count)
             upto -= count * len(read(index, index, _READ_BYTES)[0].encoded)
             end -= count
             self._older = [_Sample(upto, end), *self._older]  # A compaction may make the next read fail.

@@ -247,9 +247,8 @@ def test_one_read_that_outlasts_the_timeout_is_not_blamed_on_the_follower(caplog
 
 
 def test_failed_read_at_any_point_of_a_start_stops_it_or_changes_nothing(monkeypatch):
-    monkeypatch.setattr(
-        LogSizes, "estimate_older", lambda *_: None
-    )  # It runs beside the start, and may fail.
+    # The estimate runs on the snapshot thread, where a failed read only makes a compaction keep more.
+    monkeypatch.setattr(LogSizes, "estimate_older", lambda *_: None)
     with slow_cluster(limits=Limits()) as cluster:
         write(cluster, 10)
         _, server, _ = roles(cluster)

@@ -96,7 +96,7 @@ def estimated(size_at, wanted, first=1, is_stopping=bool):
         return [Log(index, 1, encoded=bytes(size_at(index)))]
 
     log, read = LogSizes(6400), []
-    log.estimate_older(wanted, first, read_log, Random(1), is_stopping)
+    log.estimate_older(wanted, first, read_log, Random(1).randrange, is_stopping)
     return log, read
 
 
