@@ -151,7 +151,7 @@ class _Connection:
                 raise TransportError("connection reset")
             self._signal = SimSignal(self._runtime)
             if not self._signal.wait(deadline - self._runtime.clock.read()):
-                raise TransportError("timed out")
+                raise TransportError("timed out") from TimeoutError()
         return self._received.popleft()
 
     def read_body(self, deadline: float) -> HttpResponse:
@@ -273,7 +273,7 @@ class SimHttpTransport(HttpTransport):
     def _connect(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> _Connection:
         if self._link.is_cut and self._rng.random() < 0.5:  # Otherwise an open connection is reused.
             self._runtime.sleep(min(seconds, _CONNECT_TIMEOUT))
-            raise NotDeliveredError(f"failed to connect to {endpoint}: timed out")
+            raise NotDeliveredError(f"failed to connect to {endpoint}: timed out") from TimeoutError()
         frontend = self._resolve(endpoint.host)
         if frontend is None:
             raise NotDeliveredError(f"failed to connect to {endpoint}: connection refused")

@@ -212,7 +212,7 @@ def test_every_client_is_served_soon_after_the_leader_is_lost(service, fault):
     if fault == "silent":
         service.freeze(service.ids[0])
     else:
-        service.network.partition(service.ids[:1], service.ids[1:])
+        service.partition(service.ids[0])
 
     futures = service.call(lambda: [call("n") for client in clients for call in (client.add, client.get)])
     futures += service.call(lambda: [watch._stream.next() for watch in watches])

@@ -1,12 +1,15 @@
 """Tests for the order in which clients, the CLI and joining servers try names with several IP addresses."""
 
 import socket
+from itertools import count
 from math import inf
 
 import pytest
 
 from pyraft.client.http.endpoints import EndpointPool
 from pyraft.client.http.retry import RetryPolicy
+from pyraft.client.http.transport import Endpoint, HttpResponse
+from pyraft.errors import TransportError
 from pyraft.runtime import ThreadRuntime
 from pyraft.runtime.resolver import Resolver
 from pyraft.server.join import JoinTargets
@@ -106,3 +109,88 @@ def test_a_silent_discovered_leader_leads_back_to_the_configured_responder(respo
     for step in expected.split():
         retry.rotate(0)
         assert label(retry.endpoint) == step
+
+
+def ticking_runtime():
+    """Return a runtime whose clock gives each event another time."""
+    runtime, ticks = ThreadRuntime(), count()
+    runtime.now = lambda: next(ticks) / 1000
+    return runtime
+
+
+def failure(cause):
+    error = TransportError("no response")
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ("a-silent c-responds", "c0"),
+        ("a-resets c-responds", "a0"),
+        ("b-silent c-responds", "a0"),
+        ("c-responds a-silent", "a0"),
+        ("a-silent c-responds success", "a0"),
+    ],
+)
+def test_a_connection_follows_another_only_from_a_silent_server_to_one_that_has_responded(events, expected):
+    runtime = ticking_runtime()
+    pool = new_pool("a b c", runtime)
+    retry, other = RetryPolicy(pool, runtime, "test"), RetryPolicy(pool, runtime, "other")
+    assert label(retry.endpoint) == "a0"
+    for event in events.split():
+        host, _, what = event.partition("-")
+        if what == "responds":
+            pool.record_response(Endpoint(host, 1))
+        elif what:
+            cause = TimeoutError() if what == "silent" else ConnectionResetError()
+            other.record_unreachable(Endpoint(host, 1), failure(cause))
+        else:
+            retry.record_success()
+    retry.leave_silent_server()
+    assert label(retry.endpoint) == expected
+
+
+@pytest.mark.parametrize(("choice", "expected"), [(0, "127.0.0.2:1"), (1, "127.0.0.1:1")])
+def test_a_name_with_several_members_is_left_for_a_member_at_another_ip_address(choice, expected):
+    runtime = ThreadRuntime()
+    pool = new_pool("aa", runtime)
+    pool.update_members([{"clients": f"127.0.0.{n}:1"} for n in (1, 2)])
+    pool.verified = frozenset(pool.all[2:])
+    silent = pool.all[choice]
+    pool.record_silence(silent)
+    assert str(pool.after(silent, {silent.address: choice})) == expected
+
+
+@pytest.mark.parametrize(
+    ("headers", "asks_again", "seconds"),
+    [
+        ({"pyraft-members": "1"}, True, 0.5),
+        ({"pyraft-members": "1", "pyraft-leader": "unknown:1"}, True, 9),
+        ({"pyraft-members": "1", "pyraft-leader": "a:1"}, True, 9),
+        ({"pyraft-members": "1", "pyraft-leader": "b:1"}, False, 9),
+        ({"pyraft-members": "1", "pyraft-follow": "0"}, False, 9),
+        ({}, False, 9),
+    ],
+    ids=[
+        "no leader",
+        "leader at an unknown address",
+        "new leader",
+        "other leader",
+        "leader withheld",
+        "proxy",
+    ],
+)
+def test_a_member_is_asked_again_only_once_and_only_if_no_other_leader_is_known(headers, asks_again, seconds):
+    runtime = ThreadRuntime()
+    pool = new_pool("a b c", runtime)
+    retry, response = RetryPolicy(pool, runtime, "test"), HttpResponse(504, headers, b"")
+    assert label(retry.endpoint) == "a0"
+    pool.record_leader_hint(headers.get("pyraft-leader"))
+    for _ in range(2):
+        assert (retry.ask_again(response), retry.limit_wait(9)) == (asks_again, seconds)
+        assert (retry.ask_again(response), retry.limit_wait(9)) == (False, 9)
+        retry.record_success()
+    retry.rotate(0)
+    assert not retry.ask_again(response)
