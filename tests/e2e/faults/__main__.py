@@ -26,7 +26,7 @@ def duration(seconds: float) -> str:
 
 def describe(result: Result) -> str:
     parts = [
-        "no service" if result.outage == inf else f"{duration(result.outage)} ({duration(result.slowest)})"
+        "no service" if result.outage == inf else f"{duration(result.slowest)} ({duration(result.outage)})"
     ]
     if len(result.outages) == 1:
         parts.append(f"elections: {result.elections}")
@@ -106,7 +106,7 @@ def main(arguments: list[str]) -> int:
         code |= not passes
         texts = [describe(cell) if isinstance(cell, Result) else cell for cell in cells.values()]
         table.append([SCENARIOS[name].fault, *texts, SCENARIOS[name].target, verdict])
-    print("\nThe longest time without an acknowledged write (and the longest gap of any one client):\n")
+    print("\nThe longest gap of any one client (and the longest time without an acknowledged write):\n")
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for row in table:
         print("|", " | ".join(map(str.ljust, row, widths)), "|")

@@ -243,8 +243,8 @@ SCENARIOS = {
     "black-hole": Scenario(
         "The leader is black-holed",
         black_hole,
-        "2 s; 4 s for every client",
-        lambda ours, etcd: ours.outage <= 2 and ours.slowest <= 4,
+        "2 s; 2.5 s for every client",
+        lambda ours, etcd: ours.outage <= 2 and ours.slowest <= 2.5,
     ),
     "forgotten-connections": Scenario(
         "A NAT has forgotten the idle connections",

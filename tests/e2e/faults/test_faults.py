@@ -86,7 +86,7 @@ def result(*outages, slowest=1.0, **fields):
         ("large-packets", result(3), result(3.1)),
         ("hanging-fsm", result(9, reported=15, elections=1), result(9, reported=16, elections=1)),
         ("hanging-fsm", result(9, reported=9, elections=1), result(9, reported=9)),
-        ("black-hole", result(2, slowest=4), result(2, slowest=4.1)),
+        ("black-hole", result(2, slowest=2.5), result(2, slowest=2.6)),
         ("black-hole", result(2), result(2.1)),
         ("forgotten-connections", result(2, slowest=3), result(2, slowest=3.1)),
         ("forgotten-connections", result(2), result(2, elections=1)),

@@ -9,6 +9,8 @@ from math import inf
 import pytest
 
 from pyraft import Client, Config
+from pyraft.client.http.transport import HttpRequest
+from pyraft.store.codec import pack
 from pyraft.testing.service.link import SimHttpTransport
 from tests.support.client_scripts import ClientScript
 
@@ -190,3 +192,24 @@ def test_a_member_that_is_cut_off_does_not_make_a_client_forget_the_others(servi
     service.run(3)
 
     assert seconds_for(service, caller.write) < 2.5
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+def test_a_read_that_times_out_names_the_leader_unless_it_has_waited_through_an_election(
+    service, has_election
+):
+    leader, follower, successor = (service.servers[id] for id in service.ids)
+    caller = service.call(lambda: service.start_caller([follower.id], "", False))
+    follower.fsm_delay = 60.0
+    seconds_for(service, caller.write)
+    responses = []
+    request = HttpRequest("POST", "/v1/read?timeout=2", pack([1, 0.0, 0, [["get", "key"]]]))
+    service.spawn(lambda: responses.append(service.request(follower, request)))
+    service.run(0.1)
+    if has_election:
+        service.call(lambda: leader.raft.leadership_transfer(successor.id).result())
+    service.run(0.5)
+    seconds_for(service, caller.write)  # The follower looks up the leader's address for this response.
+    service.run(2)
+
+    assert [(each.status, "pyraft-leader" in each.headers) for each in responses] == [(503, not has_election)]
