@@ -112,6 +112,7 @@ QUICK = (
     "tests/sim/scenarios/test_group_commit.py",
     "tests/sim/scenarios/test_healthy_clusters.py",
     "tests/sim/scenarios/test_long_log.py",
+    "tests/sim/scenarios/test_silent_member.py",
     "tests/sim/scenarios/test_stuck_join.py",
     "tests/sim/smoke/test_digests.py",
 )
