@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from contextlib import closing
 
 import pytest
@@ -224,3 +225,31 @@ def test_pragmas_work_in_a_script_and_after_a_comment(tmp_path, caplog, separate
 def test_write_in_a_script_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="must not change"):
         opened(tmp_path, "CREATE TABLE other (a); PRAGMA cache_size = 123;")
+
+
+def test_script_may_follow_a_commit(tmp_path):
+    with opened(
+        tmp_path, "CREATE TEMP VIEW one AS SELECT 1", COMMIT_IF_OPEN, "PRAGMA cache_size = 123;"
+    ) as fsm:
+        assert fsm.db.execute("PRAGMA cache_size").fetchall() == [(123,)]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs Connection.setconfig")
+def test_readers_trust_the_schema_after_setconfig(tmp_path, monkeypatch):
+    def configure(self, connection, configure=Bookings.configure):
+        connection.setconfig(sqlite3.SQLITE_DBCONFIG_TRUSTED_SCHEMA, False)
+        configure(self, connection)
+
+    monkeypatch.setattr(Bookings, "configure", configure)
+    with opened(tmp_path) as fsm:
+        fsm.run("CREATE INDEX folded ON rooms (fold(name))")
+        assert fsm.reader().execute("SELECT * FROM rooms").fetchall() == []
+
+
+def test_schema_that_restates_an_index_on_a_function_is_valid(tmp_path, monkeypatch):
+    index = "CREATE INDEX folded ON rooms (fold(name))"
+    with opened(tmp_path) as fsm:
+        fsm.run(index)
+    monkeypatch.setattr(Bookings, "schema", Bookings.schema + index)
+    with opened(tmp_path, "PRAGMA trusted_schema = OFF") as fsm:
+        assert not fsm._replicated.problems()

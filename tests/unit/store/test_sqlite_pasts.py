@@ -318,3 +318,39 @@ def test_statements_stay_compiled_unless_the_schema_has_changed(member):
         member.commit()
         try_migration(member.fsm, 2, Log(member.index))
     assert texts.count(JOIN) == 2
+
+
+RENAME_AND_USE = [*plain(SCHEMA_CHANGES[0]), ["one", BOUND[1], False]]
+
+
+def test_statement_of_an_undone_change_is_not_cached(member):
+    member.call(Town.run, [*RENAME_AND_USE, *plain("SELECT typo")])
+    assert "no column named code" in member.call(Town.run, [["no rows", BOUND[1], False]])
+
+
+def test_entry_that_is_repeated_after_a_repair_does_not_use_its_first_attempt(member):
+    Town.application.chosen = 1
+    results = member.call(Town.run, [["no rows", BOUND[1], True], *RENAME_AND_USE, *plain(STALE[0])])
+    assert "no column named code" in results[0]
+
+
+def test_command_that_starts_a_migration_does_not_use_the_earlier_statements(member):
+    Town.application.migrations[2] = [["one", BOUND[0], False], *plain(SCHEMA_CHANGES[0])]
+    member.call(Town.run, [["one", BOUND[0], False]])
+    member.commit()
+    assert "no column named name" in member.call(Town2.run, [["no rows", BOUND[0], False]])
+
+
+@pytest.mark.parametrize("sql", [*VIRTUAL[1:], "PRAGMA table_info(boxes) -- replace"])
+def test_first_use_of_a_virtual_table_adds_no_key_to_the_check(member, sql):
+    Town.application.migrations[2] = plain(sql, "UPDATE tags SET name = ''")
+    member.restart()
+    try_migration(member.fsm, 2, Log(member.index))
+
+
+def test_schema_is_loaded_once_for_a_change(member):
+    member.fsm.db.set_trace_callback((texts := []).append)
+    for sql in JOIN, "DROP INDEX by_start", "SELECT * FROM sqlite_stat1", JOIN:
+        member.call(Town.run, plain(sql))
+    member.commit()
+    assert sum("ROLLBACK TO" in text for text in texts) == 1
