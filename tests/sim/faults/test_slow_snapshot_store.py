@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from pyraft import Config, Configuration, CorruptStoreError, LeadershipLostError
+from pyraft import Config, Configuration, CorruptStoreError, LeadershipLostError, StorageError
 from pyraft.runtime.limits import Limits
 from pyraft.snapshots import DiscardSnapshotStore, SnapshotMeta
 from pyraft.testing.checkers import timing
@@ -265,6 +265,8 @@ def test_log_is_compacted_once_the_store_lists_the_snapshot(bucket, alone, caplo
 
     assert (server.disk.snapshots_created, server.raft.status().snapshot_index) == (1, 12)
     assert server.disk.first_index != 1
+    write_and_rest(cluster, 10)
+    assert (server.disk.snapshots_created, caplog.text.count("does not list")) == (2, 1)
     check_outcome(cluster)
 
 
@@ -296,7 +298,7 @@ def test_snapshot_that_is_listed_late_does_not_displace_a_restore(bucket, alone)
     check_outcome(cluster)
 
 
-def test_discarding_store_gets_one_scheduled_snapshot_and_no_warning(alone, monkeypatch, caplog):
+def test_discarding_store_gets_one_scheduled_snapshot_and_no_restore(alone, monkeypatch, caplog):
     monkeypatch.setattr(boot, "SimSnapshotStore", lambda disk, runtime: DiscardSnapshotStore())
     cluster, server = alone()
     with caplog.at_level(logging.INFO, "pyraft"):
@@ -304,4 +306,5 @@ def test_discarding_store_gets_one_scheduled_snapshot_and_no_warning(alone, monk
             write_and_rest(cluster, 10)
 
     assert [message.split(" id=")[0] for message in caplog.messages] == ["snapshot taken"]
-    assert server.disk.first_index == 1
+    assert isinstance(restore(server).exception(5), StorageError)
+    assert (server.disk.first_index, server.raft.failure) == (1, None)

@@ -272,6 +272,16 @@ def test_chunk_is_repeated_if_the_slow_peer_notices_the_timeout_first(loop, stor
     assert storing.outcome() == b"state"
 
 
+def test_chunk_that_is_always_refused_is_sent_five_times(loop):
+    def link(data):
+        raise ConnectionRefusedError
+
+    loop.link = link
+    with pytest.raises(TransportError, match="ConnectionRefusedError"):
+        install(loop, b"state")
+    assert loop.timeouts.count(WAIT_TIMEOUT) == 5
+
+
 def test_peer_has_ten_timeouts_to_respond_after_the_last_byte(loop):
     def link(data):
         if not decode_frame(data)[1].get(b"Data") and sum(loop.timeouts[1:]) < 10 * WAIT_TIMEOUT:

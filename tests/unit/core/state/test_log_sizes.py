@@ -116,6 +116,17 @@ def test_estimate_notices_large_commands_that_alternate_with_small_ones(large):
     assert log.bytes_after(0) == pytest.approx(6400 * KB, rel=0.4)
 
 
+def test_estimate_continues_where_the_scan_ended():
+    def read_log(first, last, max_bytes):
+        return [Log(first, 1, encoded=bytes(KB if first <= 90 else 10 * KB))]
+
+    log = LogSizes(100)
+    log.scan_existing(10**12, 91, read_log)
+    log.estimate_older(10**12, 1, read_log, Random(1).randrange, bool)
+
+    assert (log.bytes_after(90), log.bytes_after(0)) == (100 * KB, 190 * KB)
+
+
 def test_estimate_reads_no_more_than_it_needs():
     log, read = estimated(lambda index: KB, 500 * KB)
 
