@@ -213,3 +213,24 @@ def test_a_read_that_times_out_names_the_leader_unless_it_has_waited_through_an_
     service.run(2)
 
     assert [(each.status, "pyraft-leader" in each.headers) for each in responses] == [(503, not has_election)]
+
+
+@pytest.mark.parametrize("seed", range(1, 9))
+def test_a_lone_client_at_a_follower_is_served_right_after_the_election(seed):
+    # Among many clients, most requests wait in the follower's queue, and never go to the silent leader.
+    with Service(3, seed, Config()) as service:
+        service.prepare()
+        leader, *followers = service.ids
+        for id in followers:  # The first session of a cluster needs a response from every member.
+            service.call(lambda id=id: service.start_caller([id], "", False).write())
+        callers = service.call(
+            lambda: [service.start_caller([id, leader, *followers], "", True) for id in followers]
+        )
+        service.freeze(leader)
+        served = []
+        for caller in callers:
+            service.spawn(lambda caller=caller: served.append(caller.write()))
+        service.run_until(lambda: any(service.servers[id].raft.leader_id == id for id in followers), 3)
+        service.run(0.2)
+
+        assert len(served) == 2

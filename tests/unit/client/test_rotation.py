@@ -192,5 +192,7 @@ def test_a_member_is_asked_again_only_once_and_only_if_no_other_leader_is_known(
         assert (retry.ask_again(response), retry.limit_wait(9)) == (asks_again, seconds)
         assert (retry.ask_again(response), retry.limit_wait(9)) == (False, 9)
         retry.record_success()
+    assert [retry.ask_again(response, is_late=False) for _ in range(3)] == [asks_again, asks_again, False]
+    retry.record_success()
     retry.rotate(0)
     assert not retry.ask_again(response)
