@@ -104,6 +104,7 @@ QUICK = (
     "tests/sim/faults/test_episodes.py::test_slow_transfer_does_not_excuse_a_call_on_another_server",
     "tests/sim/faults/test_episodes.py::test_transfer_may_take_longer_after_a_slow_commit",
     "tests/sim/faults/test_episodes.py::test_transfer_that_never_ends_after_a_slow_commit_is_detected",
+    "tests/sim/faults/test_slow_snapshot_store.py",
     "tests/sim/faults/test_slow_store.py",
     "tests/sim/safety/",
     "tests/sim/scenarios/test_careless_releases.py::test_refused_snapshot_is_expected_only_after_a_rename",
