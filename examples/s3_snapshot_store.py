@@ -4,7 +4,6 @@ The data of a snapshot is in the objects PREFIX/data/ID/0, 1 and so on, and PREF
 No object ever changes, so boto3 can safely repeat a request whose response was lost.
 """
 
-import errno
 import hashlib
 import json
 import secrets
@@ -79,8 +78,6 @@ class S3SnapshotStore(SnapshotStore):
             return self._s3.get_object(Bucket=self._bucket, Key=self._prefix + name)["Body"].read()
         except self._s3.exceptions.NoSuchKey as error:
             raise RaftError(f"the bucket {self._bucket} has no object {self._prefix}{name}") from error
-        except Exception as error:  # This error number tells a starting server that the data may be intact.
-            raise OSError(errno.EIO, f"failed to download {self._prefix}{name}: {error}") from error
 
     def _names(self, folder: str) -> tuple[str, ...]:
         paginator = self._s3.get_paginator("list_objects_v2")  # A response has at most 1,000 keys.

@@ -759,3 +759,26 @@ def test_snapshot_can_be_opened_after_duplicate_replaces_it(tmp_path):
             sink.write(b"later")
         with pytest.raises(RaftError, match="may have been replaced by a newer one"):
             taken.open()
+
+
+@pytest.mark.parametrize(
+    ("error", "is_lost"),
+    [
+        (RuntimeError("the bucket does not respond"), False),
+        (TimeoutError("timed out"), False),
+        (FileNotFoundError(2, "No such file"), True),
+        (CorruptStoreError("wrong checksum"), True),
+    ],
+)
+def test_start_reports_lost_data_only_if_the_store_does(tmp_path, error, is_lost):
+    class Failing(FileSnapshotStore):
+        def open(self, id):
+            raise error
+
+    with open_alone(tmp_path / "n1", snapshot_store=FileSnapshotStore(tmp_path / "bucket")) as raft:
+        take_snapshots(raft, 3)
+
+    with pytest.raises(StorageError) as raised:
+        open_alone(tmp_path / "n1", snapshot_store=Failing(tmp_path / "bucket"))
+    assert isinstance(raised.value, CorruptStoreError) == is_lost
+    assert str(error) in str(raised.value) or is_lost
