@@ -5,7 +5,6 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Set
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 
 from ...runtime.logs import GuardedLogger
@@ -27,7 +26,7 @@ _AUTOCOMMIT_PRAGMAS = frozenset({"journal_mode", "synchronous"})
 
 def configure_new(connection: Writer, configure: Configure) -> None:
     """Call ``configure`` for an empty file, whose layout it decides."""
-    _Transactions(connection, lambda: False).run(configure)
+    _Transactions(connection, None).run(configure)
 
 
 def configure_writer(connection: Writer, configure: Configure, path: Path) -> list[str]:
@@ -49,7 +48,7 @@ def configure_writer(connection: Writer, configure: Configure, path: Path) -> li
     set_authorizer(None)
     vars(connection)["set_authorizer"] = set_authorizer  # The application's own must not replace this one.
     try:
-        _Transactions(connection, partial(_is_locked, path)).run(configure)
+        _Transactions(connection, path).run(configure)
     finally:
         del vars(connection)["set_authorizer"]
         connection.set_authorizer(None)
@@ -84,9 +83,10 @@ class _Transactions:
     so a transaction without a write is ended only where those releases fail.
     """
 
-    def __init__(self, connection: Writer, has_written: Callable[[], bool]) -> None:
+    def __init__(self, connection: Writer, path: Path | None) -> None:
+        """``path`` is the connection's file, or None if that file is still empty."""
         self._connection = connection
-        self._has_written = has_written
+        self._path = path
         self._is_harmless = True
         """Whether the transaction has only reads and pragmas."""
         self._postponed: list[str] = []
@@ -108,8 +108,12 @@ class _Transactions:
         setting = pragma_name(sql) if {"=", "("} & {*tokens(sql)} else None
         if setting in _AUTOCOMMIT_PRAGMAS:
             self._end_if_harmless()
+            if self._path is None and connection.in_transaction:
+                # SQLite ignores a new journal mode in a transaction that writes, but fails in any other.
+                [(version,)] = connection.run("PRAGMA user_version")
+                connection.run(f"PRAGMA user_version = {version}")
             return
-        if verb in ("commit", "end") and connection.in_transaction and self._has_written():
+        if verb in ("commit", "end") and connection.in_transaction and self._path and _is_locked(self._path):
             connection.run("ROLLBACK")
             _log.warning("SqliteFSM.configure() must not write, so its COMMIT has discarded any changes")
         if needs_transaction and not connection.in_transaction:  # Even a COMMIT needs one to end.

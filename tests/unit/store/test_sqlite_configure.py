@@ -253,3 +253,9 @@ def test_schema_that_restates_an_index_on_a_function_is_valid(tmp_path, monkeypa
     monkeypatch.setattr(Bookings, "schema", Bookings.schema + index)
     with opened(tmp_path, "PRAGMA trusted_schema = OFF") as fsm:
         assert not fsm._replicated.problems()
+
+
+def test_new_database_accepts_its_journal_mode_after_a_temporary_view(tmp_path):
+    view = "CREATE TEMP VIEW chosen AS SELECT 'blue' AS name"
+    with opened(tmp_path, view, "PRAGMA journal_mode = WAL", COMMIT_IF_OPEN) as fsm:
+        assert fsm.db.execute("SELECT name FROM chosen").fetchall() == [("blue",)]
