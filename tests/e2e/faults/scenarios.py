@@ -160,6 +160,7 @@ def hanging_fsm(trial: Trial) -> None:
 def black_hole(trial: Trial) -> None:
     trial.start_members()
     leader = trial.start_load()
+    trial.settle()  # A follower's first response names no leader, so a client's reads move there after the second.
     with network.black_hole(leader.id):
         trial.measure(time.monotonic(), leader)
 

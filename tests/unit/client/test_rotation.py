@@ -196,3 +196,13 @@ def test_a_member_is_asked_again_only_once_and_only_if_no_other_leader_is_known(
     retry.record_success()
     retry.rotate(0)
     assert not retry.ask_again(response)
+
+
+@pytest.mark.parametrize(("former_leader", "asks_again"), [("a:1", False), ("b:1", True)])
+def test_a_member_without_a_leader_is_asked_again_unless_it_was_the_leader(former_leader, asks_again):
+    runtime = ThreadRuntime()
+    pool = new_pool("a b c", runtime)
+    retry = RetryPolicy(pool, runtime, "test")
+    assert label(retry.endpoint) == "a0"
+    pool.record_leader_hint(former_leader)
+    assert retry.ask_again(HttpResponse(503, {"pyraft-members": "1"}, b"")) == asks_again
