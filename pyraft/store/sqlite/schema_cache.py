@@ -14,6 +14,7 @@ releases agree on its effect, and may be running beside this one.
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache, partial
@@ -24,7 +25,9 @@ from .statements import may_change_schema
 
 T = TypeVar("T")
 
-_MAX_TEXTS = 1000  # A migration may generate millions of statements.
+_CACHED_STATEMENTS = 128
+"""The size of the cache of ``sqlite3``, which has to compile any older statement again."""
+_MAX_PREFIX_BYTES = 32
 
 # SQLite loads the schema again when it undoes a change to it. PRAGMA writable_schema = RESET would do that too,
 # but a later rollback would then leave the transaction's own tables in memory.
@@ -39,16 +42,19 @@ _RELOAD = (
 class SchemaCache:
     """Follows the changes that entries make to the schema of one connection."""
 
-    def __init__(self, run: Callable[[str], list[Any]]) -> None:
+    def __init__(self, connection: sqlite3.Connection, run: Callable[[str], list[Any]]) -> None:
         """``run`` runs one of pyraft's own statements, and returns its rows."""
+        self._connection = connection
         self._run = run
         self._numbers = count(1)
         self._prefix = ""
         """A comment that no statement of an earlier schema has. SQLite does not store it with a definition."""
-        self._describe = lru_cache(128)(lambda sql: (self._prefix + sql, may_change_schema(sql)))
+        self._describe = lru_cache(_CACHED_STATEMENTS)(
+            lambda sql: (self._prefixed(sql), may_change_schema(sql))
+        )
         """Returns a statement's text with the prefix, and whether it may change the schema."""
-        self._texts: dict[str, str] = {}
-        """The text with which the running entry has first used each statement."""
+        self._describe_in_entry = lru_cache(_CACHED_STATEMENTS)(self._describe)
+        """Returns the same, but with the text with which the running entry has first used the statement."""
         self._has_entries = False
         self._has_changed = False
         """Whether the latest entry has changed the schema."""
@@ -64,28 +70,45 @@ class SchemaCache:
         if self._has_changed:  # The change may have been undone since.
             self._renew_prefix()
         self._has_entries, self._has_changed = True, False
-        self._texts.clear()
+        self._describe_in_entry.cache_clear()
 
     def step_for(self, execute: Callable[[str, Any], T], sql: str, parameters: Any) -> Callable[[], T]:
         """Return the call that passes a statement of the application to a cursor's ``execute`` or ``executemany``."""
         if not (self._has_entries and isinstance(sql, str)):  # sqlite3 reports a wrong type.
             return partial(execute, sql, parameters)
-        if len(self._texts) > _MAX_TEXTS:
-            self._texts.popitem()
-        text, may_change = self._describe(sql)
-        step = partial(execute, self._texts.setdefault(sql, text), parameters)
+        text, may_change = self._describe_in_entry(sql)
+        step = partial(execute, text, parameters)
         return partial(self._run_change, step, sql) if may_change else step
 
-    def _run_change(self, step: Callable[[], T], sql: str) -> T:
-        # Some applications run CREATE TABLE IF NOT EXISTS in every command, which must not empty the cache.
-        before, is_unchanged = self._run("PRAGMA schema_version"), False
+    def _prefixed(self, sql: str) -> str:
+        """Return ``sql`` with the prefix, unless that could show in its outcome. A restarted member has no prefix."""
         try:
-            result = step()
-            is_unchanged = "sqlite_stat" not in sql.lower() and before == self._run("PRAGMA schema_version")
-            return result
+            size = len(sql.encode())
+        except UnicodeEncodeError:  # The error of sqlite3 has a position in the text.
+            return sql
+        fits = size + _MAX_PREFIX_BYTES <= self._connection.getlimit(sqlite3.SQLITE_LIMIT_SQL_LENGTH)
+        return self._prefix + sql if fits else sql
+
+    def _run_change(self, step: Callable[[], T], sql: str) -> T:
+        # Some applications run CREATE TABLE IF NOT EXISTS in every command, or an ADD COLUMN whose error they catch.
+        # A reload after such a statement would make a later ROLLBACK TO in the batch end the open cursors.
+        before, affects_statistics = self._run("PRAGMA schema_version"), "sqlite_stat" in sql.lower()
+        try:
+            return step()
+        except Exception:
+            # A change that fails after it has started can leave the statistics in memory incomplete.
+            affects_statistics = affects_statistics or (self._has_statistics and self._compiles(sql))
+            raise
         finally:
-            if not is_unchanged:
+            if affects_statistics or before != self._run("PRAGMA schema_version"):
                 self._record_change()
+
+    def _compiles(self, sql: str) -> bool:
+        try:
+            self._connection(sql)
+        except (sqlite3.Error, ValueError):
+            return False
+        return True
 
     @contextmanager
     def migrating(self, is_trial: bool) -> Iterator[None]:

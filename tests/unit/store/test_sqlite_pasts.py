@@ -354,3 +354,24 @@ def test_schema_is_loaded_once_for_a_change(member):
         member.call(Town.run, plain(sql))
     member.commit()
     assert sum("ROLLBACK TO" in text for text in texts) == 1
+
+
+def test_failed_change_does_not_load_the_schema(member):
+    member.fsm.db.set_trace_callback((texts := []).append)
+    member.call(Town.run, [["plain", "ALTER TABLE coupons ADD COLUMN name", True]])
+    member.commit()
+    assert not any("ROLLBACK TO" in text for text in texts)
+
+
+@pytest.mark.parametrize("value", ["x" * 965, "\ud800"], ids=["near the limit", "not encodable"])
+def test_change_of_the_schema_does_not_show_in_the_outcome_of_a_text(member, value):
+    def outcome():
+        member.fsm.db.setlimit(sqlite3.SQLITE_LIMIT_SQL_LENGTH, 1000)
+        try:
+            return member.fsm.db.execute(f"SELECT length('{value}') AS characters").fetchall()
+        except (sqlite3.Error, UnicodeError) as error:
+            return str(error)
+
+    before = outcome()
+    member.call(Town.run, plain("CREATE TABLE extra (name)"))
+    assert outcome() == before
