@@ -1,8 +1,7 @@
 """An approximate index of the log's size, used to bound the log in bytes as well as in entries.
 
 The main thread records a sample for every 64 KiB that it appends. Entries that existed at startup are scanned
-once, backward and in batches, and only as far as needed. If each read costs a call of the store, the size of
-those before the snapshot is estimated instead.
+once, backward and in batches, and only as far as needed.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ class LogSizes:
             self._older = ()
 
     def bytes_after(self, index: int) -> int:
-        """Return a lower bound on the size in bytes of the entries after ``index``, unless it was estimated."""
+        """Return a lower bound on the size in bytes of the entries after ``index``."""
         samples = self._samples
         if samples[0].last > index:
             samples = [*self._older, samples[0]]
@@ -135,26 +134,25 @@ class LogSizes:
                 batch_entries = min(2 * batch_entries, _MAX_BATCH_ENTRIES)
         self._older = older
 
-    def estimate_older(
-        self,
-        size: int,
-        first: int,
-        read: Callable[[int, int, int], Sequence[Log]],
-        randrange: Callable[[int], int],
-        is_stopping: Callable[[], bool],
-    ) -> None:
-        """Continue ``scan_existing`` back to index ``first``, but read only one entry of each of a few ranges.
 
-        That entry is chosen at random, because large and small commands may alternate regularly.
-        """
-        upto, end = (self._older or self._samples)[0]
-        stride = (end - first) // _ESTIMATE_READS + 1
-        while 0 < first <= end and self.total - upto <= size and not is_stopping():
-            count = min(stride, end - first + 1)
-            index = end - randrange(count)
-            upto -= count * len(read(index, index, _READ_BYTES)[0].encoded)
-            end -= count
-            self._older = [_Sample(upto, end), *self._older]  # A compaction may make the next read fail.
+def estimate_bytes(
+    indexes: range,
+    read: Callable[[int, int, int], Sequence[Log]],
+    choose: Callable[[range], int],
+    is_stopping: Callable[[], bool] = bool,
+) -> int:
+    """Estimate the size of the entries at ``indexes`` from one entry of each of a few ranges.
+
+    That entry is chosen at random, because large and small commands may alternate regularly.
+    """
+    size, stride = 0, len(indexes) // _ESTIMATE_READS + 1
+    for start in range(0, len(indexes), stride):
+        if is_stopping():
+            break
+        part = indexes[start : start + stride]
+        index = choose(part)
+        size += len(part) * len(read(index, index, _READ_BYTES)[0].encoded)
+    return size
 
 
 def _by_index(sample: _Sample) -> int:

@@ -10,7 +10,6 @@ from pyraft import Config, StorageError
 from pyraft.core.apply import persist
 from pyraft.core.state import node_log
 from pyraft.core.state.log_checksum import RunningChecksum
-from pyraft.core.state.log_sizes import LogSizes
 from pyraft.core.state.node_log import NodeLog
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
@@ -248,7 +247,7 @@ def test_one_read_that_outlasts_the_timeout_is_not_blamed_on_the_follower(caplog
 
 def test_failed_read_at_any_point_of_a_start_stops_it_or_changes_nothing(monkeypatch):
     # The estimate runs on the snapshot thread, where a failed read only makes a compaction keep more.
-    monkeypatch.setattr(LogSizes, "estimate_older", lambda *_: None)
+    monkeypatch.setattr("pyraft.core.snapshot.schedule.estimate_bytes", lambda *_: 0)
     with slow_cluster(limits=Limits()) as cluster:
         write(cluster, 10)
         _, server, _ = roles(cluster)

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from pyraft.core.state.log_sizes import LogSizes
+from pyraft.core.state.log_sizes import LogSizes, estimate_bytes
 from pyraft.errors import StorageError
 from pyraft.log import Log
 
@@ -88,51 +88,36 @@ def test_existing_log_is_read_backward_only_as_far_as_needed():
     assert log.suffix_start(10**12) == 0
 
 
-def estimated(size_at, wanted, first=1, is_stopping=bool):
-    """Return the estimated sizes of a log that ends at 6400, and the indexes that were read."""
+def estimated(size_at, first=1, is_stopping=bool):
+    """Return the estimated size of a log that ends at 6400, and the indexes that were read."""
 
     def read_log(index, last, max_bytes):
         read.append(index)
         return [Log(index, 1, encoded=bytes(size_at(index)))]
 
-    log, read = LogSizes(6400), []
-    log.estimate_older(wanted, first, read_log, Random(1).randrange, is_stopping)
-    return log, read
+    read = []
+    return estimate_bytes(range(first, 6401), read_log, Random(1).choice, is_stopping), read
 
 
 @pytest.mark.parametrize("first", [1, 2, 6000, 6390, 6400])
 def test_estimate_covers_the_log_with_a_few_reads(first):
-    log, read = estimated(lambda index: KB, 10**12, first)
+    size, read = estimated(lambda index: KB, first)
 
-    assert log.bytes_after(first - 1) == (6401 - first) * KB
+    assert size == (6401 - first) * KB
     assert len(read) <= 32
     assert first <= min(read) <= max(read) <= 6400
 
 
 @pytest.mark.parametrize("large", [0, 1])
 def test_estimate_notices_large_commands_that_alternate_with_small_ones(large):
-    log, _ = estimated(lambda index: 2 * KB if index % 2 == large else 1, 10**12)
+    size, _ = estimated(lambda index: 2 * KB if index % 2 == large else 1)
 
-    assert log.bytes_after(0) == pytest.approx(6400 * KB, rel=0.4)
-
-
-def test_estimate_continues_where_the_scan_ended():
-    def read_log(first, last, max_bytes):
-        return [Log(first, 1, encoded=bytes(KB if first <= 90 else 10 * KB))]
-
-    log = LogSizes(100)
-    log.scan_existing(10**12, 91, read_log)
-    log.estimate_older(10**12, 1, read_log, Random(1).randrange, bool)
-
-    assert (log.bytes_after(90), log.bytes_after(0)) == (100 * KB, 190 * KB)
+    assert size == pytest.approx(6400 * KB, rel=0.4)
 
 
-def test_estimate_reads_no_more_than_it_needs():
-    log, read = estimated(lambda index: KB, 500 * KB)
-
-    assert (len(read), log.suffix_start(500 * KB)) == (3, 5801)
-    assert estimated(lambda index: KB, 500 * KB, is_stopping=lambda: True)[1] == []
-    assert estimated(lambda index: KB, 500 * KB, first=0)[1] == [], "the log is empty"
+def test_estimate_reads_nothing_during_a_stop_or_in_an_empty_range():
+    assert estimated(lambda index: KB, is_stopping=lambda: True) == (0, [])
+    assert estimated(lambda index: KB, first=6401) == (0, [])
 
 
 def test_read_failure_does_not_trigger_compaction():
