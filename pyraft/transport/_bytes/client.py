@@ -137,14 +137,14 @@ def send_snapshot(
     # A lost chunk may fail only by its timeout, and the repetition needs another one.
     sender.credit_timeout = 2 * timeout
 
-    def send_chunk(number: int, data: bytes, limit: float) -> InstallSnapshotResponse | None:
-        """Send a chunk, at first with the timeout ``limit``, and return the peer's response if it has one."""
+    def send_chunk(number: int, data: bytes) -> InstallSnapshotResponse | None:
+        """Send a chunk, and return the peer's response if it has one."""
         # The peer has longer to respond to the empty last chunk. One long attempt would not notice a loss in time.
         retries = _CHUNK_RETRIES + (0 if data else RESPONSE_TIMEOUT_FACTOR)
         while True:
             try:
                 responses = exchange(
-                    endpoint, peer, messages, limit, ended, Transfer=transfer, Chunk=number, Data=data
+                    endpoint, peer, messages, timeout, ended, Transfer=transfer, Chunk=number, Data=data
                 )
                 # Repeat the chunk after the peer's error too, because the peer may notice the timeout first.
                 return decode_response(responses, 0, InstallSnapshotRequest) if responses else None
@@ -152,16 +152,13 @@ def send_snapshot(
                 if not retries or ended.done():
                     raise
             # Without retries, a large snapshot would never cross a link that loses an occasional request.
-            retries, limit = retries - 1, min(2 * limit, timeout)
+            retries -= 1
 
     def send_chunks() -> None:
-        fitting = 0.0  # The bytes that the link has lately carried in a quarter of the timeout.
         try:
             for number, data in enumerate(iter(chunks.take, None)):
                 started = endpoint.runtime.now()
-                # Repeat early on a fast link. If a heartbeat was lost too, the leader soon abandons a silent transfer.
-                is_fast = 4 * len(data) < fitting
-                if response := send_chunk(number, data, timeout / 4 if is_fast else timeout):
+                if response := send_chunk(number, data):
                     sender.finish(response)
                     return
                 # Large chunks save round trips, but on a slow link they would exceed the timeout.

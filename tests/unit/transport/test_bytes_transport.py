@@ -305,14 +305,14 @@ def test_transfer_to_a_silent_peer_ends_after_two_timeouts_or_at_a_stop(loop, ti
     ended.set()
 
 
-@pytest.mark.parametrize(("seconds", "largest", "timeout"), [(0, MIB, 375), (500, 128 * KIB, 1500)])
-def test_chunks_grow_and_are_repeated_early_only_on_a_fast_link(loop, monkeypatch, seconds, largest, timeout):
+@pytest.mark.parametrize(("seconds", "largest"), [(0, MIB), (500, 128 * KIB)])
+def test_chunks_grow_only_on_a_fast_link(loop, monkeypatch, seconds, largest):
     sizes, now = [], ThreadRuntime.now
     monkeypatch.setattr(ThreadRuntime, "now", lambda self: now(self) + seconds * len(sizes))
     loop.link = lambda data: sizes.append(len(decode_frame(data)[1][b"Data"])) or loop.handler(data)
     assert install(loop, bytes(2 * MIB), timeout=1500).success
     assert max(sizes) == largest
-    assert (loop.timeouts[0], loop.timeouts[-2]) == (1500, timeout)
+    assert set(loop.timeouts) == {1500}
 
 
 def test_chunk_after_a_gap_is_rejected(loop):
