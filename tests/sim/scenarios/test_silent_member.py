@@ -234,3 +234,15 @@ def test_a_lone_client_at_a_follower_is_served_right_after_the_election(seed):
         service.run(0.2)
 
         assert len(served) == 2
+
+
+def test_a_short_lock_at_a_distant_member_that_is_cut_off_survives(service):
+    service.app.link.request_delay = service.app.link.response_delay = 0.2
+    callers = []
+    for _ in range(6):  # Each has its keepalives in another phase.
+        callers.append(service.call(lambda: service.start_caller(service.ids[::-1], "", False, ttl=3)))
+        service.call(callers[-1].lock)
+    service.partition(service.ids[-1])
+    service.run(4)
+
+    assert service.call(lambda: [caller.hold.is_lost for caller in callers]) == [False] * 6
