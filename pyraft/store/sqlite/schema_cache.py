@@ -129,6 +129,11 @@ class SchemaCache:
         self.needs_reload = False
         return _RELOAD
 
+    def reload_after_rollback(self) -> None:
+        """Load the schema again. A failed change may have loaded statistics that the rollback has since undone."""
+        if self._has_statistics and not self._connection.in_transaction:
+            self._run("PRAGMA writable_schema = RESET")
+
     def _record_change(self) -> None:
         self._renew_prefix()
         self._has_changed, self.needs_reload = True, self._has_statistics

@@ -23,7 +23,8 @@ from tests.support.sqlite_members import Member
 
 pytestmark = pytest.mark.version_dependent
 
-SEEDS = range(int(os.environ.get("SQLITE_SEEDS", "12")))
+# In seed 77, an entry edits the statistics, fails to change the schema, and then loses its transaction.
+SEEDS = sorted({*range(int(os.environ.get("SQLITE_SEEDS", "12"))), 77})
 SCHEMA = """
     CREATE TABLE people (id INTEGER PRIMARY KEY, rank, note);
     CREATE INDEX a_people ON people (rank) WHERE is_chosen(rank);
