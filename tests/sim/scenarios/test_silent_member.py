@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from pyraft import Client, Config
-from pyraft.client.http.transport import HttpRequest
+from pyraft.client.http.transport import HttpRequest, HttpResponse
 from pyraft.store.codec import pack
 from pyraft.testing.service.link import SimHttpTransport
 from tests.support.client_scripts import ClientScript
@@ -246,3 +246,19 @@ def test_a_short_lock_at_a_distant_member_that_is_cut_off_survives(service):
     service.run(4)
 
     assert service.call(lambda: [caller.hold.is_lost for caller in callers]) == [False] * 6
+
+
+@pytest.mark.parametrize("step", ["read", "write"])
+def test_a_member_that_rejects_a_request_at_once_is_not_asked_again(service, step):
+    def reject_at_first_member(attempt):
+        hosts.append(attempt.endpoint.host)
+        is_first = attempt.endpoint.host == service.ids[1]
+        return (
+            HttpResponse(503, {"pyraft-members": "1"}, b'{"error": "busy"}') if is_first else attempt.send()
+        )
+
+    hosts, service.app.link.proxies["test"] = [], reject_at_first_member
+    caller = service.call(lambda: service.start_caller(service.ids[1:], "", False))
+    seconds_for(service, getattr(caller, step))
+
+    assert hosts[:2] == service.ids[1:]

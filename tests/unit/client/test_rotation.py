@@ -206,3 +206,25 @@ def test_a_member_without_a_leader_is_asked_again_unless_it_was_the_leader(forme
     assert label(retry.endpoint) == "a0"
     pool.record_leader_hint(former_leader)
     assert retry.ask_again(HttpResponse(503, {"pyraft-members": "1"}, b"")) == asks_again
+
+
+@pytest.mark.parametrize(("has_leader", "expected"), [(True, "a b"), (False, "a b c")])
+def test_only_a_server_with_a_leader_removes_discovered_members(has_leader, expected):
+    pool = new_pool("a", ThreadRuntime())
+    pool.update_members([{"clients": "b:1"}, {"clients": "c:1"}])
+    pool.update_members([{"clients": "b:1"}, {"id": "c"}], has_leader)
+    assert [endpoint.host for endpoint in pool.all] == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("silent", "leader", "expected"),
+    [("a", "c:1", "c"), ("a", "d:2", "b"), ("b", "d:2", "d"), (None, "d:2", "d")],
+    ids=["another member", "possibly the same member", "another server was silent", "rejection"],
+)
+def test_the_leader_is_next_unless_it_may_be_the_silent_member(silent, leader, expected):
+    pool = new_pool("a b c", ThreadRuntime())
+    pool.update_members([{"clients": "d:2"}])
+    pool.record_leader_hint(leader)
+    if silent:
+        pool.record_silence(Endpoint(silent, 1))
+    assert pool.after(Endpoint("a", 1), {Endpoint("a", 1): 0}).host == expected
