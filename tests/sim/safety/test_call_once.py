@@ -464,7 +464,10 @@ def simulate(kind, seed):
         cluster.reached["second run of a key that the backup lacks"] += cluster.runs_again(before[kept])
         cluster.requests, cluster.is_paused = before[: kept + 3], False
         cluster.wait_for_migration()
-        cluster.crash_some()
+        for _ in range(5):  # A database that happens to have synced its commits replays nothing.
+            cluster.crash_some()
+            if cluster.reached["replay after a crash"]:
+                break
         cluster.serve()
         assert check_history(cluster)[:kept] == before[:kept]
         return +cluster.reached
