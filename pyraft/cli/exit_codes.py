@@ -1,13 +1,11 @@
-"""The exit codes, from which a script can determine whether a retry is safe."""
+"""The exit codes of the commands, and the error that carries one."""
 
 from __future__ import annotations
 
-SUCCESS, NEGATIVE, USAGE, NOT_APPLIED, UNKNOWN, CORRUPT = range(6)
-"""The exit codes 0 to 5.
+from .._program.exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE
 
-In order: success; negative result, such as a missing key; usage error; not applied, so a retry is safe;
-outcome unknown; corruption or divergence found.
-"""
+__all__ = ["CORRUPT", "INTERRUPTED", "NEGATIVE", "NOT_APPLIED", "SUCCESS", "UNKNOWN", "USAGE", "ExitError"]
+
 INTERRUPTED = 130
 """128 + SIGINT, as in a shell."""
 

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from pyraft._program import verification
 from pyraft.cli.main import main
 from pyraft.futures import RaftFuture
 from pyraft.runtime import ThreadRuntime
-from pyraft.server import verification
 from tests.support.http_clusters import running
 
 

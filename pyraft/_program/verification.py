@@ -14,7 +14,7 @@ from ..runtime.durations import to_seconds
 from ..runtime.logs import GuardedLogger
 from ..status import RaftState, Verification
 
-_log = GuardedLogger(__name__)
+_log = GuardedLogger("pyraft.server.verification")  # Applications configure this logger by its name.
 _TIMEOUTS = 30.0, 600.0
 """The bounds in seconds of a run's timeout, which otherwise equals the interval."""
 _SLOW_SECONDS, _SLOW_FACTOR, _MAX_SLOW_TIMEOUT = 10.0, 4, 3600.0
