@@ -29,6 +29,7 @@ QUICK = (
     "tests/integration/lifecycle/test_failing_application_code.py",
     "tests/integration/lifecycle/test_lost_cluster.py",
     "tests/integration/lifecycle/test_repeated_calls.py",
+    "tests/integration/lifecycle/test_run.py",
     "tests/integration/membership/test_changes.py",
     "tests/integration/membership/test_recovery_state_machines.py::test_recovered_server_that_starts_late_cannot_undo_a_write",
     "tests/integration/membership/test_recovery_state_machines.py::test_used_state_machine_counts_as_new_once_it_has_loaded_a_snapshot",
