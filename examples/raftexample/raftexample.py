@@ -4,15 +4,14 @@ Run: python raftexample.py --id 1 --cluster http://127.0.0.1:12379 --port 12380
 """
 
 import argparse
-import signal
-import sys
+from functools import partial
 from threading import Thread
 
 from httpapi import Api, parse_address
 from kvstore import KeyValueStore
 from member import Member
 
-from pyraft import Config, Raft, RaftError
+from pyraft import Config, Raft, run
 
 SNAPSHOT_ENTRIES = 10_000
 
@@ -35,25 +34,18 @@ def main():
     id = str(options.id)
     if id not in members:
         parser.error(f"--id must be between 1 and {len(members)}, got {id}; list this member in --cluster")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    try:
-        run(id, members, options.port, options.join)
-    except (RaftError, OSError) as error:
-        sys.exit(f"raftexample: {error}")
-    except KeyboardInterrupt:
-        pass
+    store = KeyValueStore()
+    run(partial(open_member, id, members, store, options.join), partial(serve, options.port, store))
 
 
-def run(id, members, port, join):
-    """Serve clients until a signal arrives or Raft stops, for example because the member was removed."""
+def open_member(id, members, store, join):
     config = Config(
         snapshot_threshold=SNAPSHOT_ENTRIES,
         snapshot_interval=5.0,  # seconds between checks of the threshold
         trailing_logs=SNAPSHOT_ENTRIES,
         catch_up_rounds=0,  # a member is added before it starts, and counts toward quorum immediately
     )
-    store = KeyValueStore()
-    raft = Raft.open(
+    return Raft.open(
         f"raftexample-{id}",  # the data directory, which is reused after a restart
         id=id,
         address=members[id],
@@ -61,17 +53,15 @@ def run(id, members, port, join):
         bootstrap=None if join else members,
         config=config,
     )
-    with raft, Api(port, Member(raft), store) as api:
-        Thread(target=stop_api_with_raft, args=(raft, api), daemon=True).start()
-        print(f"member {id} serves http://127.0.0.1:{port}", flush=True)
-        api.serve_forever()
-        if raft.failure is not None:
-            raise raft.failure
 
 
-def stop_api_with_raft(raft, api):
-    raft.wait_stopped()
-    api.shutdown()
+def serve(port, store, raft, stopping):
+    """Serve clients until a signal arrives or Raft stops, for example because the member was removed."""
+    with Api(port, Member(raft), store) as api:
+        Thread(target=api.serve_forever).start()
+        print(f"member {raft.config.local_id} serves http://127.0.0.1:{port}", flush=True)
+        stopping.wait()
+        api.shutdown()
 
 
 if __name__ == "__main__":
