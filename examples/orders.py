@@ -44,7 +44,8 @@ def main() -> None:
         path = f"{args.data}/{id}"
         server = Server(path, id=id, address=members[id], clients=http[id], bootstrap=members, fsm=Orders())
         with suppress(KeyboardInterrupt), server:
-            server.raft.wait_stopped()
+            while not server.raft.wait_stopped(1):
+                pass
         return
     with Client(list(http.values()), timeout=60) as client:  # The client retries, and an order counts once.
         if args.action == "order":
