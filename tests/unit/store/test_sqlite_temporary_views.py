@@ -192,7 +192,7 @@ def test_trigger_on_a_table_with_the_name_of_a_view_is_left_alone(start):
 def test_connection_without_views_does_no_further_work(start, temporary):
     member, statements = start(application(temporary, REBUILD)), []
     member.fsm.db.set_trace_callback(statements.append)
-    run(member, "CREATE TABLE more (a)")
+    assert run(member, "CREATE TABLE more (a)") == []
     member.commit()
     assert statements and not [sql for sql in statements if "sqlite_temp_master" in sql]
     names = [name for _, name, _ in member.fsm.db.run("PRAGMA database_list")]

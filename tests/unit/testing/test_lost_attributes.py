@@ -26,7 +26,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyraft import FSM, RetryCache, Sessions
+from pyraft import FSM, Replicated, RetryCache, Sessions, command
+from pyraft.store import encode_call
 from pyraft.testing import check_fsm
 from pyraft.testing.conformance.attributes import warn_of_lost_attributes
 from pyraft.testing.conformance.fsm import _FsmFixture
@@ -249,9 +250,9 @@ HARMLESS = {
     "a local time": (lambda p: p and time.time(), None),
     "a local time in whole days": (lambda p: len(p) and time.time() // 86400, None),
     "a local time in each record": (each(lambda price: [price, time.time()]),) * 2,
-    "an index by a local number": (lambda p: {random.random(): name for name in p},) * 2,
+    "an index by a local number": (lambda p: Item(len(p), {random.random(): name for name in p}),) * 2,
     "keys that are objects": (lambda p: {Slotted(name): price for name, price in p.items()},) * 2,
-    "keys that look alike": (lambda p: {(((name,),),): price for name, price in p.items()},) * 2,
+    "keys that look alike": (lambda p: {Slotted(Slotted(Slotted(name))): n for name, n in p.items()},) * 2,
     "what only a restore changes": (lambda _: False, lambda _: True),
     "cycles": (friends, friends),
     "a lock": (lambda _: threading.Lock(), None),
@@ -344,6 +345,20 @@ def test_each_attribute_has_its_own_warning_despite_references_to_the_state_mach
             self.helper = SimpleNamespace(owner=self)
 
     assert [text.split()[0] for text in warnings_of(lambda: Two(dict))] == ["Two.extra", "Two.retries"]
+
+
+def test_class_whose_snapshots_pyraft_writes_is_not_compared():
+    class Tally(Replicated):
+        def __init__(self):
+            self.total = 0
+
+        @command
+        def add(self) -> None:
+            self.total += 1
+
+    factory = Mock(side_effect=Tally)
+    warn_of_lost_attributes(_FsmFixture(factory, [encode_call(Tally.add)] * 3), 60)
+    assert factory.call_count <= 3
 
 
 def shared_levels(end):
