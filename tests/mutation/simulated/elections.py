@@ -175,6 +175,14 @@ MUTANTS = [
         "§5.2: a candidate counts only the votes of the current election",
     ),
     Mutant(
+        "pre-votes-kept-during-lease-grant",
+        "core/roles/candidate.py",
+        "            self._votes = set()\n",
+        "",
+        "§5.2: pre-votes elect no leader, even if a lease grant has postponed the election",
+        script="tests/sim/safety/test_votes.py",
+    ),
+    Mutant(
         "election-quorum-too-small",
         "core/rules/election.py",
         "    return voters // 2 + 1",
