@@ -243,6 +243,20 @@ def test_forgotten_snapshot_store_outside_the_directory(snapshot, tmp_path, caps
         assert add(leader(raft)) == 3
 
 
+class UnreachableSnapshots(FileSnapshotStore):
+    def open(self, id):
+        raise TimeoutError("the download timed out")
+
+
+@pytest.mark.parametrize("command", [["check"], ["recover", "--yes"]], ids=" ".join)
+def test_failed_download_is_not_corruption(command, tmp_path, capsys):
+    folder = stopped(tmp_path / "n1", ["snapshot_store"])
+    result = pyraft(capsys, *command, folder, f"--snapshot-store={__name__}:UnreachableSnapshots", code=1)
+    assert "the download timed out" in result.out + result.err
+    assert "move its data directory away" not in result.out + result.err
+    pyraft(capsys, *command, folder, *flags(["snapshot_store"]))
+
+
 def test_missing_entry_is_corruption(tmp_path, capsys):
     folder = stopped(tmp_path / "n1", LOG, snapshot=False)
     with closing(SqliteLogStore(folder / "log_store")) as store:
