@@ -8,6 +8,7 @@ import sys
 import threading
 from contextlib import contextmanager
 from io import BytesIO
+from types import SimpleNamespace
 from uuid import uuid4
 
 import boto3
@@ -155,6 +156,59 @@ def test_old_canceled_and_crashed_snapshots_are_deleted(store, keys):
     for id in ids:
         store.remove(id)
     assert keys() == []
+
+
+@pytest.fixture
+def let_hours_pass(example, monkeypatch):
+    def advance(hours):
+        now = example.time.time_ns() + hours * 3600 * 10**9
+        monkeypatch.setattr(example, "time", SimpleNamespace(time_ns=lambda: now))
+
+    return advance
+
+
+def test_a_crashed_upload_is_deleted_after_a_day_although_no_snapshot_stays(
+    example, prefix, store, keys, let_hours_pass
+):
+    begin(example.S3SnapshotStore(BUCKET, prefix), 1)
+    for hours, expected in (23, 1), (2, 0):
+        let_hours_pass(hours)
+        store.remove(publish(store, 2))  # A member with an OnDiskFSM does this for a backup.
+        assert len(keys()) == expected
+
+
+def test_an_upload_survives_a_jump_of_the_clock(store, let_hours_pass):
+    slow = begin(store, 1, b"slow")
+    let_hours_pass(48)
+    begin(store, 2).cancel()
+    slow.close()
+
+    assert read(store, slow.id) == b"slow"
+
+
+def test_an_old_snapshot_survives_a_listing_that_omits_it(store, let_hours_pass):
+    def omit_records(params, **_):
+        params["Prefix"] = params["Prefix"].replace("/meta/", "/nothing/")
+
+    id = publish(store, 1)
+    let_hours_pass(48)
+    with handling(store, "provide-client-params.s3.ListObjectsV2", omit_records):
+        assert store.list() == ()
+        begin(store, 2).cancel()
+
+    assert read(store, id) == b"state"
+
+
+def test_a_snapshot_can_be_withdrawn_while_listings_fail(store):
+    def fail(request, **_):
+        raise ConnectionClosedError(endpoint_url=request.url)
+
+    id = publish(store, 1)
+    with handling(store, "before-send.s3.ListObjectsV2", fail), pytest.raises(ConnectionClosedError):
+        store.remove(id)
+
+    with pytest.raises(RaftError, match="has no object"):
+        store.open(id)
 
 
 def test_an_upload_survives_the_start_of_other_snapshots(store):
