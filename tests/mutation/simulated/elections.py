@@ -168,6 +168,13 @@ MUTANTS = [
         ),
     ),
     Mutant(
+        "candidate-outlasts-rejected-rival",
+        "core/roles/candidate.py",
+        "if node.state.hard_state.term > term_before else None",
+        "if node.state.hard_state.term > term_before and node.state.hard_state.voted_for else None",
+        "§5.1: a later term ends a campaign even if its candidate is rejected, or a late vote wins that term",
+    ),
+    Mutant(
         "pre-votes-kept-as-votes",
         "core/roles/candidate.py",
         "        self._votes = {node.id}",

@@ -204,4 +204,12 @@ MUTANTS = [
         "log_store.get_log(last).term < meta.term:",
         "startup skips a snapshot received just before a crash, and fails if there is no older snapshot",
     ),
+    Mutant(
+        "half-restored-state-forgotten",
+        "core/snapshot/startup.py",
+        "is_fsm_modified = is_fsm_modified or isinstance",
+        "is_fsm_modified = isinstance",
+        "after a failed restore and then a damaged snapshot, the log is replayed onto half a state",
+        script="tests/sim/safety/test_startup.py",
+    ),
 ]
