@@ -1,0 +1,103 @@
+"""A server with an empty disk acts on the latest responses of its peers, and stops asking once it has started."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft.configuration import Configuration
+from pyraft.messages import StandingRequest
+from pyraft.testing.harness.cluster import BaseCluster
+from tests.support.write_scripts import WriteScript
+
+
+def list_of(*servers):
+    return Configuration.of_voters({server.id: server.address for server in servers})
+
+
+def problems(server):
+    return " ".join(server.raft.status().problems)
+
+
+@pytest.fixture
+def empty(start, monkeypatch):
+    """A cluster whose three servers are down, and have never stored anything."""
+
+    def leave_empty(cluster, server):
+        server.asks_first = True
+
+    monkeypatch.setattr(BaseCluster, "_bootstrap", leave_empty)
+    cluster = start(3, 1)
+    for server in cluster.servers.values():
+        cluster.crash(server)
+        assert not server.disk.last_index
+    return cluster, *cluster.servers.values()
+
+
+def test_voter_that_has_moved_is_asked_at_its_new_address():
+    with WriteScript() as (script, n1, n2, n3):
+        script.wipe(n2)
+        n2.asks = Configuration.of_voters({n1.id: n1.address, n2.id: n2.address, n3.id: "former:7000"})
+        script.restart(n2)
+        script.write(n1, b"a")
+        script.until(lambda: n2.fsm.commands == [b"a"], 60)
+        assert not problems(n2)
+
+
+def test_different_list_blocks_a_bootstrap_for_as_long_as_its_server_runs(empty):
+    cluster, n1, n2, n3 = empty
+    n1.asks = n2.asks = list_of(n1, n2)
+    cluster.restart(n3)
+    cluster.run(5)
+    cluster.restart(n1)
+    cluster.restart(n2)
+    cluster.block(n1, n2)
+    cluster.block(n2, n1)
+    cluster.run(3)
+    cluster.heal()
+    cluster.run(15)
+    assert not n1.disk.last_index and not n2.disk.last_index
+
+    cluster.crash(n3)
+    cluster.run_until(lambda: n1.disk.last_index and n2.disk.last_index, 10)
+    assert "different" not in problems(n1)
+
+
+def test_corrected_list_is_no_longer_reported(empty):
+    cluster, n1, n2, n3 = empty
+    n2.asks = list_of(n1, n2)
+    cluster.restart(n1)
+    cluster.restart(n2)
+    cluster.run(0.5)
+    assert "different initial configuration" in problems(n1)
+
+    n2.asks = None
+    cluster.restart(n2)
+    cluster.run(1.5)
+    assert n3.id in problems(n1) and "different initial configuration" not in problems(n1)
+
+
+def test_server_that_has_started_stops_asking(empty):
+    cluster, n1, n2, n3 = empty
+    for server in n1, n2, n3:
+        server.settings["allow_new_cluster"] = server is not n1
+        cluster.restart(server)
+    cluster.run_until(lambda: n1.raft.applied_index)
+    cluster.run(5)
+    assert not problems(n1)
+
+
+def test_former_address_of_a_voter_is_not_asked_after_the_start():
+    with WriteScript(timeout=1.0) as (script, n1, n2, n3):
+        script.wipe(n2)
+        n2.asks = Configuration.of_voters({n1.id: n1.address, n2.id: n2.address, n3.id: "former:7000"})
+        script.restart(n2)
+        script.run(5)
+        requests = []
+
+        def record(request, send):
+            requests.append(request)
+            return send()
+
+        script.network.call_filter = record
+        script.run(5)
+        assert not any(isinstance(request, StandingRequest) for request in requests)
