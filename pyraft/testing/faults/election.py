@@ -26,15 +26,21 @@ if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
 _RESPONSE_TIMEOUT = 4.0  # virtual seconds that a reader waits for a response
+_ELECTION_SECONDS = 6.0  # virtual seconds; several of the longest election timeouts
+_VOTE_SECONDS = 0.02  # virtual seconds in which all healthy voters store their votes
 
 
 class LateVotes(TargetedFault):
-    """Votes reach a candidate only after it has started another election and has been partitioned."""
+    """Votes reach a candidate only after it has started another election, or has rejected a later rival."""
 
     name = "late votes"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster, former = script.cluster, _wait_for_leader(script)
+        if rng.random() < 0.5:
+            _hold_votes_across_rival(script, former)
+            script.sleep(rng.choice([0.05, 0.5]))
+            return
         term = _term(former)
         others = _others(cluster, former)
         script.cut_off(former)
@@ -54,6 +60,50 @@ class LateVotes(TargetedFault):
         script.sleep(rng.choice([0.05, 0.5]))
         script.reconnect()
         script.sleep(rng.choice([0.0, 0.5]))
+
+
+def _hold_votes_across_rival(script: FaultScript, leader: SimServer) -> None:
+    """Make ``leader`` campaign again, and hold its votes until it has rejected a rival of a later term.
+
+    The rival must win a pre-vote although the candidate's log is ahead of its own. The candidate is therefore
+    a former leader, with an entry that no other server has.
+    """
+    cluster = script.cluster
+    others, led_term = _others(cluster, leader), _term(leader)
+    script.let_win(leader, voters=[])
+    _spawn_call(cluster, leader, ApiCallKind.BARRIER, lambda raft: raft.barrier())
+    script.wait(lambda: not leads(leader), _ELECTION_SECONDS)
+    candidate = leader
+    script.let_win(candidate, others)
+    _spawn_call(cluster, candidate, ApiCallKind.CAMPAIGN, lambda raft: raft.campaign())
+    rival = script.wait(lambda: _first_supporter(candidate, others, led_term), _ELECTION_SECONDS)
+    script.reconnect()
+    if rival is None:
+        return
+    group, term = candidate.group, _term(candidate)
+    script.record("holds the votes across a rival's term", candidate.id, term, rival.id)
+    script.hold(lambda task: task.group is group and "-vote-" in task.name)
+    script.sleep(_VOTE_SECONDS)
+    _spawn_call(cluster, rival, ApiCallKind.CAMPAIGN, lambda raft: raft.campaign())
+    script.wait(lambda: _term(candidate) > term, _ELECTION_SECONDS, min_wait=1e-4)
+    script.release()
+
+
+def _first_supporter(candidate: SimServer, voters: list[SimServer], after_term: int) -> SimServer | None:
+    """Return a server that has voted for ``candidate``, if that is campaigning in a term above ``after_term``."""
+    if not _is_campaigning(candidate, after_term):
+        return None
+    for voter in voters:
+        if voter.is_up and voter.raft is not None:
+            hard_state = voter.raft._state.hard_state
+            if hard_state.term == _term(candidate) and hard_state.voted_for == candidate.id:
+                return voter
+    return None
+
+
+def _spawn_call(cluster: SimCluster, server: SimServer, kind: ApiCallKind, call: ApiCall) -> None:
+    work = partial(call_api, cluster, server, kind, call, _RESPONSE_TIMEOUT)
+    cluster.askers.append(cluster.scheduler.spawn(f"fault-{kind.value}", lambda: _discard(work())))
 
 
 def _is_campaigning(server: SimServer, after_term: int) -> bool:

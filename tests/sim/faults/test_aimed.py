@@ -20,6 +20,7 @@ from pyraft.core.leader.give_way import GiveWay
 from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.read_index import ReadIndexThread
+from pyraft.core.roles.candidate import Candidate
 from pyraft.core.roles.follower import Follower
 from pyraft.core.state.events import CommandsForwarded
 from pyraft.core.state.lease_grant import LeaseGrant
@@ -167,6 +168,12 @@ def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
     return self._state.leader is not None and forbids(self, candidate)
 
 
+def outlast_rejected_rival(self, rpc, on_rpc=Candidate._on_rpc):
+    transition = on_rpc(self, rpc)
+    has_rejected = transition and not transition.pending_rpc and not self._node.state.hard_state.voted_for
+    return None if has_rejected else transition
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "fault", "invariant", "first"),
@@ -181,6 +188,7 @@ def forget_grant_with_leader(self, candidate, forbids=LeaseGrant.forbids):
         (Admission, "room", lambda *_: 100, "overload", "latency", 0),
         (LeaderPriority, "_is_held", lambda _: False, "priorities", "office", 2),
         (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency", 0),
+        (Candidate, "_on_rpc", outlast_rejected_rival, "ambush", "I1", 0),
         (ClusterFilter, "rejection", lambda *_: None, "wrong address", "log", 1),
         (ReadIndexThread, "_check_address", lambda *_: None, "wrong address", "health", 4),
         (base, "check_sender", lambda *_: None, "wrong address", "lease", 0),

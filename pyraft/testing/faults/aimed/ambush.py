@@ -16,10 +16,11 @@ from typing import Any, TypeVar
 from ...checkers.futures import leader_term
 from ...cluster import SimCluster, SimServer
 from ...liveness.lasting import SLOW_FAULTS, inject
+from ..election import _hold_votes_across_rival
 from ..network import links_between
 from ..process import MAX_DRIFT
 from ..restore import draw_state, restore
-from ..targeted import _others
+from ..targeted import FaultScript, _others
 from .base import AimedFault
 from .false_start import false_start
 from .triggers import MESSAGE_KINDS, Rule, Triggers
@@ -78,6 +79,8 @@ class Ambush(AimedFault):
         # A restore that fails costs a disk.
         if self._opening is None and not self._changes_members and rng.random() < 0.5:
             self._baits.append((self._restore, ("snapshot",)))
+        if self._opening is None and cluster.scheduler.random("held votes").random() < 0.15:
+            self._opening = self._delay_votes
         blows = [self._cut, self._filter, self._starve_log, self._overtake, self._restart, self._stall]
         blows += [self._depose, self._depose, self._transfer, self._reelect, self._refuse, self._reset]
         blows += [self._fail_disk, requests.administer]
@@ -432,6 +435,10 @@ class Ambush(AimedFault):
             if len(cluster.checker.members.voters) > 3:
                 self._requests.change(server, keeps_member=True)
                 self._settle()
+
+    def _delay_votes(self, leader: SimServer) -> None:
+        _hold_votes_across_rival(FaultScript(self._cluster, self), leader)
+        self._settle()
 
     def _wipe(self, leader: SimServer) -> None:
         """Replace a follower's disk, and vary which kind of message reaches the empty server first."""
