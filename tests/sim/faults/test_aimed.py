@@ -188,7 +188,7 @@ def outlast_rejected_rival(self, rpc, on_rpc=Candidate._on_rpc):
         (Admission, "room", lambda *_: 100, "overload", "latency", 0),
         (LeaderPriority, "_is_held", lambda _: False, "priorities", "office", 2),
         (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency", 0),
-        (Candidate, "_on_rpc", outlast_rejected_rival, "ambush", "I1", 0),
+        (Candidate, "_on_rpc", outlast_rejected_rival, "ambush", "I1", 38),
         (ClusterFilter, "rejection", lambda *_: None, "wrong address", "log", 1),
         (ReadIndexThread, "_check_address", lambda *_: None, "wrong address", "health", 4),
         (base, "check_sender", lambda *_: None, "wrong address", "lease", 0),
