@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from pyraft.core.roles.follower import Follower
-from pyraft.core.rpc_handlers import on_append_entries
 from pyraft.core.state.events import LeaderGone, StopRequested
 from pyraft.transport.base import IncomingRpc
 from tests.support.nodes import append_request, server, vote_request, voters
@@ -42,10 +41,10 @@ def test_turn_of_an_earlier_term_does_not_interrupt_an_election():
 
 
 def test_voter_gives_its_candidate_a_whole_timeout():
-    with WriteScript(timeout=20.0) as (script, n1, n2, n3):
+    with WriteScript(5, timeout=20.0) as (script, n1, n2, *_):
         script.crash(n1, power_loss=True)
         script.run(17)
-        slow = script.intercept("hold response", votes, n2, n3)
+        slow = script.intercept("hold response", votes, src=n2)
         script.campaign(n2)
         script.run(19)
         script.release(slow)
@@ -89,8 +88,10 @@ def waits_of(follower, node, *events):
 def test_follower_that_does_not_campaign_at_its_turn_does_not_spin(obstacle):
     members = voters("s2", "s3") if obstacle == "non-voter" else voters("s1", "s2", "s3")
     node = server("1", term=1, configuration=members)
-    on_append_entries(node, append_request(1, prev=(1, 1), commit=int(obstacle == "backlog")))
-    waits = waits_of(Follower(node), node, LeaderGone(1), None, None, None)
+    request = append_request(1, prev=(1, 1), commit=int(obstacle == "backlog"))
+    waits = waits_of(
+        Follower(node, IncomingRpc(request, lambda response: None)), node, LeaderGone(1), None, None, None
+    )
     assert len(waits) == 5 and min(waits) > 0
 
 

@@ -17,7 +17,8 @@ def test_candidate_that_has_deferred_to_a_rival_does_not_ask_again():
         script.crash(n1, power_loss=True)
         n3.raft.campaign()  # n2 rejects it, because it still has a leader.
         script.run(0.1)
-        slow = script.intercept("hold response", pre_votes, n2, n3)
+        slow = script.intercept("hold response", pre_votes, n2, n3, times=1)
+        script.intercept("lose request", pre_votes, n2, n3)
         script.campaign(n2)
         script.run(10)
         script.release(slow)

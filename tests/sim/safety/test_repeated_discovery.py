@@ -62,6 +62,17 @@ def test_different_list_blocks_a_bootstrap_for_as_long_as_its_server_runs(empty)
     assert "different" not in problems(n1)
 
 
+def test_peer_that_starts_late_is_no_longer_reported(empty):
+    cluster, n1, n2, n3 = empty
+    cluster.restart(n1)
+    cluster.run(5)
+    assert n2.address in problems(n1)
+
+    cluster.restart(n2)
+    cluster.run(3)
+    assert n2.address not in problems(n1) and n3.address in problems(n1)
+
+
 def test_corrected_list_is_no_longer_reported(empty):
     cluster, n1, n2, n3 = empty
     n2.asks = list_of(n1, n2)
@@ -76,14 +87,18 @@ def test_corrected_list_is_no_longer_reported(empty):
     assert n3.id in problems(n1) and "different initial configuration" not in problems(n1)
 
 
-def test_server_that_has_started_stops_asking(empty):
-    cluster, n1, n2, n3 = empty
-    for server in n1, n2, n3:
-        server.settings["allow_new_cluster"] = server is not n1
-        cluster.restart(server)
-    cluster.run_until(lambda: n1.raft.applied_index)
-    cluster.run(5)
-    assert not problems(n1)
+def test_server_that_has_waited_to_be_added_reports_no_problem_afterward():
+    with WriteScript(timeout=1.0) as (script, n1, _, n3):
+        n1.raft.remove_server(n3.id).result(1)
+        script.run(30)  # For a while, the leader still sends to a removed server.
+        script.wipe(n3)
+        script.restart(n3)
+        script.run(2)
+        assert "add_voter" in problems(n3)
+
+        n1.raft.add_voter(n3.id, n3.address).result(10)
+        script.run(1)
+        assert not problems(n3)
 
 
 def test_former_address_of_a_voter_is_not_asked_after_the_start():
