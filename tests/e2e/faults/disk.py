@@ -1,4 +1,4 @@
-"""Slow syncs for child processes, through seccomp_unotify(2).
+"""Slow or hung syncs for child processes, through seccomp_unotify(2).
 
 A preloaded library would miss etcd, which does not call libc. strace cannot single out writes with O_DSYNC.
 """
@@ -10,11 +10,11 @@ import fcntl
 import os
 import platform
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from threading import Thread, Timer
+from threading import Event, Thread, Timer
 
 from tests.e2e.faults.network import UnavailableError
 
@@ -40,6 +40,7 @@ class Disk:
         if platform.machine() not in _SYSCALLS or kernel < (5, 5):
             raise UnavailableError(f"slow syncs need Linux 5.5 on {' or '.join(_SYSCALLS)}")
         self.delay = 0.0
+        self._hung_pid, self._released = 0, Event()
         seccomp, self._pwrite, *syncs = _SYSCALLS[platform.machine()]
         # A filter applies to the thread that installs it and to that thread's children.
         with ThreadPoolExecutor(1) as parent:
@@ -47,15 +48,30 @@ class Disk:
             Thread(target=self._serve, daemon=True).start()
             parent.submit(start).result()
 
+    @contextmanager
+    def hanging(self, pid: int) -> Iterator[None]:
+        """Block every sync of the process ``pid`` until the block ends."""
+        self._released.clear()
+        self._hung_pid = pid
+        try:
+            yield
+        finally:
+            self._released.set()
+
     def _serve(self) -> None:
         while True:
             with suppress(FileNotFoundError, InterruptedError):  # A signal interrupted the call.
                 notification = fcntl.ioctl(self._listener, _NOTIF_RECV, bytes(_NOTIFICATION.size))
                 id, thread, call, fd = _NOTIFICATION.unpack(notification)
                 if call != self._pwrite or _open_flags(thread, fd) & os.O_DSYNC:
-                    Timer(self.delay, self._resume, [id]).start()
+                    Timer(self.delay, self._resume_sync, [id, thread]).start()
                 else:
                     self._resume(id)
+
+    def _resume_sync(self, id: int, thread: int) -> None:
+        if Path(f"/proc/{self._hung_pid}/task/{thread}").exists():
+            self._released.wait()
+        self._resume(id)
 
     def _resume(self, id: int) -> None:
         with suppress(FileNotFoundError):

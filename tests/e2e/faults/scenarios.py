@@ -134,6 +134,14 @@ def slow_disks(trial: Trial) -> None:
     disk.delay = 0.0
 
 
+def hung_disk(trial: Trial) -> None:
+    disk = Disk(trial.start_members)
+    leader = trial.start_load()
+    trial.settle()  # A client's reads move to the leader only after their second response.
+    with disk.hanging(leader.process.pid):
+        trial.measure(time.monotonic(), leader)
+
+
 def large_packets(trial: Trial) -> None:
     trial.start_members()
     trial.load.history.size = 2000
@@ -231,6 +239,12 @@ SCENARIOS = {
         slow_disks,
         "Serves; no lock lost",
         lambda ours, etcd: ours.slowest < inf and ours.has_lock is not False,
+    ),
+    "hung-disk": Scenario(
+        "The leader's disk hangs",
+        hung_disk,
+        "3.5 s for every client; no lock lost",
+        lambda ours, etcd: ours.slowest <= 3.5 and ours.has_lock is not False,
     ),
     "large-packets": Scenario(
         "The leader's large packets are dropped", large_packets, "3 s", lambda ours, etcd: ours.outage <= 3

@@ -1,4 +1,4 @@
-"""Check the outcomes of three fault scenarios, and that the measurements and verdicts can fail.
+"""Check the outcomes of four fault scenarios, and that the measurements and verdicts can fail.
 
 Use ``make faults`` for all scenarios and their times.
 """
@@ -19,7 +19,7 @@ from tests.e2e.faults.scenarios import Result
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # Takes about twenty seconds on an idle machine.
-@pytest.mark.parametrize("scenario", ["large-packets", "hanging-fsm", "black-hole"])
+@pytest.mark.parametrize("scenario", ["hung-disk", "large-packets", "hanging-fsm", "black-hole"])
 def test_a_new_leader_serves_every_client_while_the_fault_lasts(scenario, tmp_path):
     try:
         result = run(scenario, "serve", tmp_path)
@@ -83,6 +83,8 @@ def result(*outages, slowest=1.0, **fields):
         ("slow-links", result(1), result(1, elections=1)),
         ("slow-disks", result(3), result(3, has_lock=False)),
         ("slow-disks", result(3, has_lock=True), result(3, slowest=inf)),
+        ("hung-disk", result(2, slowest=3.5), result(2, slowest=3.6)),
+        ("hung-disk", result(2, has_lock=True), result(2, has_lock=False)),
         ("large-packets", result(3), result(3.1)),
         ("hanging-fsm", result(9, reported=15, elections=1), result(9, reported=16, elections=1)),
         ("hanging-fsm", result(9, reported=9, elections=1), result(9, reported=9)),
