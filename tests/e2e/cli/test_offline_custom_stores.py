@@ -254,6 +254,7 @@ def test_failed_download_is_not_corruption(command, tmp_path, capsys):
     result = pyraft(capsys, *command, folder, f"--snapshot-store={__name__}:UnreachableSnapshots", code=1)
     assert "the download timed out" in result.out + result.err
     assert "move its data directory away" not in result.out + result.err
+    assert command == ["check"] or ". Nothing was changed" in result.err
     pyraft(capsys, *command, folder, *flags(["snapshot_store"]))
 
 
