@@ -120,10 +120,15 @@ class _PartialContainer(NamedTuple):
     end: int = -1
 
 
+def _build_dict(items: list[Any]) -> dict[Any, Any]:
+    return dict(zip(items[::2], items[1::2], strict=True))
+
+
 def unpack_nested(
     data: bytes,
     max_depth: float = inf,
     containers: Mapping[int, Callable[[list[Any]], Any]] | None = None,
+    build_map: Callable[[list[Any]], Any] = _build_dict,
     **options: Any,
 ) -> Any:
     """Decode the single value in ``data``.
@@ -131,6 +136,7 @@ def unpack_nested(
     Args:
         containers: By type code, the extensions whose content is a series of msgpack values, each with the
             function that builds the result from those values.
+        build_map: The function that builds the result from the alternating keys and values of a map.
         options: Passed to ``msgpack.unpackb`` for the values that contain no others.
 
     Raises:
@@ -153,7 +159,7 @@ def unpack_nested(
         if kind in (ARRAY, MAP):
             if len(stack) > max_depth:
                 raise ValueError(f"the value is nested more than {max_depth} levels deep")
-            stack.append(_PartialContainer([], list if kind == ARRAY else _build_dict, length=length))
+            stack.append(_PartialContainer([], list if kind == ARRAY else build_map, length=length))
             offset = content
         elif kind == EXTENSION and containers and data[content - 1] in containers:
             stack.append(_PartialContainer([], containers[data[content - 1]], end=content + length))
@@ -164,7 +170,3 @@ def unpack_nested(
     if offset != len(data):
         raise ValueError("there is extra data after the value")
     return top.items[0]
-
-
-def _build_dict(items: list[Any]) -> dict[Any, Any]:
-    return dict(zip(items[::2], items[1::2], strict=True))
