@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 
 import pytest
@@ -60,12 +61,15 @@ def test_raised_timeout_applies_to_the_running_timer():
         assert [follower.raft.term for follower in followers] == [2, 2]
 
 
-def test_non_voter_forgets_a_silent_leader():
+def test_non_voter_forgets_a_silent_leader_and_logs_that_once(caplog):
+    caplog.set_level(logging.INFO, "pyraft")
     with WriteScript(2, timeout=1.0) as (script, n1, n2):
         n1.raft.demote_voter(n2.id).result(1)
         script.run(0.1)
         script.crash(n1, power_loss=True)
         script.until(lambda: n2.raft.leader_id is None, 3)
+        script.run(5)
+        assert caplog.text.count("cannot start an election") == 1
 
 
 def waits_of(follower, node, *events):

@@ -40,6 +40,26 @@ def test_rejection_before_a_retry_does_not_make_both_rivals_defer():
         script.until(lambda: is_leading(n2), 5)
 
 
+def test_only_the_first_campaign_after_a_transfer_skips_the_pre_vote():
+    with WriteScript(timeout=1.0, pre_vote=True) as (script, n1, n2, _):
+        script.intercept("lose request", votes, src=n2)
+        n1.raft.leadership_transfer(n2.id)
+        script.until(lambda: n2.raft.term == 3)
+        script.isolate(n2)
+        script.run(5)
+        assert n2.raft.term == 3
+
+
+def test_request_that_times_out_after_the_election_is_not_reported():
+    with WriteScript(timeout=1.0) as (script, n1, n2, n3):
+        script.intercept("hold request", votes, src=n2)
+        script.restart(n1)
+        script.campaign(n2)
+        script.elect(n3)
+        script.run(5)
+        assert n2.raft.leader_id == n3.id and not n2.raft.status().problems
+
+
 def test_former_leader_that_has_responded_as_a_voter_keeps_its_connections():
     with WriteScript(timeout=1.0, pre_vote=True) as (script, n1, n2, n3):
         n1.raft.answer_with(bytes)
@@ -82,6 +102,17 @@ def test_server_without_a_leader_stops_reporting_a_peer_that_responds_again(case
         script.restart(n3)
         script.run(10 if case == "non-voter" else 3)  # A non-voter only probes, and does so rarely.
         assert not reports_n3()
+
+
+def test_failed_campaigns_probe_a_peer_only_every_ten_seconds():
+    with WriteScript(timeout=1.0) as (script, n1, n2, n3):
+        script.crash(n1)
+        script.intercept("lose request", votes)
+        probes = script.intercept(
+            "hold request", lambda request: isinstance(request, StandingRequest), n2, n3
+        )
+        script.run(20)
+        assert len(probes.held) == 2
 
 
 # -- the check for a duplicate ID --
@@ -141,6 +172,16 @@ def test_leader_that_has_reached_itself_still_finds_a_later_copy():
         script.run(2)
         address.has_copy = True
         script.until(lambda: not is_leading(n1), 15)
+
+
+@pytest.mark.usefixtures("only_advertised")
+def test_leader_looks_for_a_copy_every_ten_seconds_and_keeps_no_connection(monkeypatch):
+    """A connection would still lead to this server after its host name has moved to a copy."""
+    with WriteScript(timeout=1.0) as (script, n1, *_):
+        dropped = []
+        monkeypatch.setattr(SimTransport, "forget", lambda _, peer: dropped.append(peer.address))
+        script.run(25)
+        assert dropped == [n1.address] * 3
 
 
 def test_check_of_an_earlier_campaign_does_not_let_a_copy_lead():

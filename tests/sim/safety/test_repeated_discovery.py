@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import logging
+from dataclasses import replace
+
 import pytest
 
 from pyraft.configuration import Configuration
+from pyraft.core.roles.follower import TargetRefresh
+from pyraft.core.rules.election import CatchUpTarget
+from pyraft.errors import TransportError
 from pyraft.messages import StandingRequest
 from pyraft.testing.harness.cluster import BaseCluster
+from tests.support.nodes import server as threadless_node
 from tests.support.write_scripts import WriteScript
 
 
@@ -73,6 +80,23 @@ def test_peer_that_starts_late_is_no_longer_reported(empty):
     assert n2.address not in problems(n1) and n3.address in problems(n1)
 
 
+def test_peer_that_stays_down_is_asked_less_often_and_logged_with_its_latest_error(empty, caplog):
+    cluster, n1, *_ = empty
+    requests = []
+
+    def fail(request, send):
+        requests.append(request)
+        raise TransportError("no route to host")
+
+    caplog.set_level(logging.INFO, "pyraft")
+    cluster.restart(n1)
+    cluster.run(3)
+    cluster.network.call_filter = fail
+    cluster.run(4)
+    assert len(requests) <= 2 * (4 / cluster.config.election_timeout + 1)
+    assert "already exists (no route to host; no route to host)" in caplog.text
+
+
 def test_corrected_list_is_no_longer_reported(empty):
     cluster, n1, n2, n3 = empty
     n2.asks = list_of(n1, n2)
@@ -116,3 +140,15 @@ def test_former_address_of_a_voter_is_not_asked_after_the_start():
         script.network.call_filter = record
         script.run(5)
         assert not any(isinstance(request, StandingRequest) for request in requests)
+
+
+def test_wiped_follower_asks_for_a_lower_target_once_per_election_timeout():
+    node, queries = threadless_node("1", term=1), []
+    node.spawn = lambda name, run: queries.append(name)
+    node.state.save_hard_state(replace(node.state.hard_state, catch_up=CatchUpTarget(term=1, index=5)))
+    node.state.leader, node.state.commit_index = ("s2", "s2"), 1
+    refresh = TargetRefresh(node)
+    for _ in range(4):
+        refresh.poll()
+        node.runtime.at += 0.6 * node.config.election_timeout
+    assert len(queries) == 2
