@@ -24,6 +24,7 @@ from . import (
     restarts,
     sessions,
     snapshots,
+    stale_state,
     state_machines,
     wakeups,
 )
@@ -45,4 +46,5 @@ SUITES: tuple[Suite, ...] = (
     *quorum.SUITES,
     *on_disk.SUITES,
     *restarts.SUITES,
+    *stale_state.SUITES,
 )

@@ -65,4 +65,17 @@ DURABLE_STEPS = Suite(
     ),
 )
 
-SUITES = (DURABLE_STEPS,)
+INDEX_REPAIRS = Suite(
+    "a disk error during a repair of the indexes loses no earlier command of the batch",
+    ("tests/unit/store/test_sqlite_stale_indexes.py",),
+    (
+        (
+            "index-repair-ignores-disk-error",
+            "store/sqlite/writer.py",
+            "                self.run(sql)\n            except sqlite3.IntegrityError as error:\n",
+            "                self.run(sql)\n            except sqlite3.Error as error:\n",
+        ),
+    ),
+)
+
+SUITES = (DURABLE_STEPS, INDEX_REPAIRS)

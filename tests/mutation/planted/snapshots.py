@@ -135,4 +135,35 @@ FOREIGN_SNAPSHOTS = Suite(
     ),
 )
 
-SUITES = (INTERRUPTED_RESTORES, SNAPSHOTS, FOREIGN_SNAPSHOTS)
+RESTORE_LISTINGS = Suite(
+    "a restore succeeds and reaches the followers although the snapshot store lists it late",
+    ("tests/sim/safety/test_restore_listings.py",),
+    (
+        (
+            "listing-restore-refused-beside-older-snapshot",
+            "core/snapshot/restored.py",
+            " and snapshot_position(other) >= snapshot_position(meta) for",
+            " for",
+        ),
+        (
+            "listing-restore-withdrawn-beside-unneeded-snapshot",
+            "core/snapshot/restored.py",
+            "bool(listed) or needs_earlier",
+            "needs_earlier",
+        ),
+        (
+            "listing-restore-sent-despite-its-replacement",
+            "core/snapshot/restored.py",
+            "None if any(snapshot_position(other) == position for other in self._list()) else meta",
+            "meta",
+        ),
+        (
+            "listing-of-built-in-store-ignored",
+            "core/snapshot/restored.py",
+            "            if self._is_listed(meta):\n                return True\n",
+            "",
+        ),
+    ),
+)
+
+SUITES = (INTERRUPTED_RESTORES, SNAPSHOTS, FOREIGN_SNAPSHOTS, RESTORE_LISTINGS)
