@@ -83,7 +83,7 @@ RECOVERY = Suite(
         (
             "superseded-snapshot-sent",
             "core/snapshot/snapshotter.py",
-            "{index: None for _, index in self._store.unreadable()}",
+            "{index: None for _, index in unreadable}",
             "{}",
         ),
         (
