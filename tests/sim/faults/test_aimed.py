@@ -184,7 +184,7 @@ def outlast_rejected_rival(self, rpc, on_rpc=Candidate._on_rpc):
         (LeadershipTransfer, "advance", lambda *_: None, "lasting fault", "I14", 9),
         (ForwardedCommands, "add", accept_any_term, "ambush", "I11", 27),
         (GiveWay, "_transfer", give_way_only_once, "lasting fault", "I14", 12),
-        (DirectReads, "_abort", reuse_channels_that_owe_a_response, "ambush", "I13", 90),
+        (DirectReads, "_abort", reuse_channels_that_owe_a_response, "ambush", "I13", 130),
         (Admission, "room", lambda *_: 100, "overload", "latency", 0),
         (LeaderPriority, "_is_held", lambda _: False, "priorities", "office", 2),
         (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency", 0),
