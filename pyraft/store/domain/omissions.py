@@ -65,7 +65,7 @@ class Omissions:
             undeclared: What ``undeclared_attributes`` has collected from the state.
         """
         for model, name in sorted(undeclared, key=lambda each: (each[0].__name__, each[1])):
-            self._report(model, name, "declare it in the model, with an annotation")
+            self._report(model, name, "declare it in the model, with an annotation and a default")
         for name, value in _class_data(self._class).items():
             # A restore puts a saved class attribute on the instance, where the class does not find it.
             is_safe = name in saved and name not in self._used_through_class
@@ -82,7 +82,8 @@ class Omissions:
             self._reported.add(attribute)
             _log.warning(
                 "%s has changed, but snapshots omit that, so a restart or a restore resets it. Unless it is a cache, "
-                "copy its data before any member restarts. Then %s",
+                "follow docs/how-to/write-a-state-machine.md#what-a-snapshot-omits before any member restarts. To keep "
+                "it, %s",
                 attribute,
                 remedy,
             )
