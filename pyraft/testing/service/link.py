@@ -15,7 +15,9 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from ...client.http.retry import is_timeout
 from ...client.http.transport import (
+    STREAM_START_SECONDS,
     Endpoint,
     HttpRequest,
     HttpResponse,
@@ -144,15 +146,25 @@ class _Connection:
 
     # -- the client's side -------------------------------------------------------------------------
 
+    def wait_for_headers(self, deadline: float) -> None:
+        """Wait until the response has started. Its headers arrive even if the first part of its body is late."""
+        if not self._wait_for_part(deadline) and (self._is_broken or not self.status):
+            raise TransportError("timed out") from TimeoutError()
+
     def read(self, deadline: float) -> bytes | None:
         """Return the next part of the body, or None at its end. ``deadline`` refers to the client's clock."""
+        if not self._wait_for_part(deadline):
+            raise TransportError("timed out") from TimeoutError()
+        return self._received.popleft()
+
+    def _wait_for_part(self, deadline: float) -> bool:
         while not self._received:
             if self._is_reset:
                 raise TransportError("connection reset")
             self._signal = SimSignal(self._runtime)
             if not self._signal.wait(deadline - self._runtime.clock.read()):
-                raise TransportError("timed out") from TimeoutError()
-        return self._received.popleft()
+                return False
+        return True
 
     def read_body(self, deadline: float) -> HttpResponse:
         """Return the complete response."""
@@ -231,6 +243,7 @@ class SimHttpTransport(HttpTransport):
         self._resolve = resolve
         self._rng = runtime.random(f"transport:{runtime.group.name}")
         self._connection: _Connection | None = None
+        self._stream_start_seconds = STREAM_START_SECONDS
         self._is_closed = False
 
     def request(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
@@ -260,7 +273,7 @@ class SimHttpTransport(HttpTransport):
 
     def stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
         clock = self._runtime.clock
-        connection = self._connect(endpoint, request, inf)
+        connection = self._start_stream(endpoint, request, idle_timeout)
         try:
             while (chunk := connection.read(clock.read() + idle_timeout)) is not None:
                 if connection.status != 200:
@@ -269,6 +282,23 @@ class SimHttpTransport(HttpTransport):
                 yield from chunk.splitlines(keepends=True)
         finally:
             connection.close()
+
+    def _start_stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> _Connection:
+        """Wait for the headers as long as the real transport does, which doubles that limit after a timeout."""
+        seconds = min(self._stream_start_seconds, idle_timeout)
+        deadline = self._runtime.clock.read() + seconds
+        self._stream_start_seconds = STREAM_START_SECONDS
+        connection = None
+        try:
+            connection = self._connect(endpoint, request, seconds)
+            connection.wait_for_headers(deadline)
+        except TransportError as error:
+            if is_timeout(error):
+                self._stream_start_seconds = 2 * seconds
+            if connection is not None:
+                connection.close()
+            raise
+        return connection
 
     def _connect(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> _Connection:
         if self._link.is_cut and self._rng.random() < 0.5:  # Otherwise an open connection is reused.
