@@ -163,6 +163,12 @@ def test_a_name_with_several_members_is_left_for_a_member_at_another_ip_address(
     assert str(pool.after(silent, {silent.address: choice})) == expected
 
 
+def ask_again(retry, response, spare=inf, is_late=True):
+    wait = retry.second_attempt_wait(response, spare, is_late)
+    retry.record_timeout(response, wait)
+    return wait > 0
+
+
 @pytest.mark.parametrize(
     ("headers", "asks_again", "seconds"),
     [
@@ -189,13 +195,13 @@ def test_a_member_is_asked_again_only_once_and_only_if_no_other_leader_is_known(
     assert label(retry.endpoint) == "a0"
     pool.record_leader_hint(headers.get("pyraft-leader"))
     for _ in range(2):
-        assert (retry.ask_again(response), retry.limit_wait(9)) == (asks_again, seconds)
-        assert (retry.ask_again(response), retry.limit_wait(9)) == (False, 9)
+        assert (ask_again(retry, response), retry.limit_wait(9)) == (asks_again, seconds)
+        assert (ask_again(retry, response), retry.limit_wait(9)) == (False, 9)
         retry.record_success()
-    assert [retry.ask_again(response, is_late=False) for _ in range(3)] == [asks_again, asks_again, False]
+    assert [ask_again(retry, response, is_late=False) for _ in range(3)] == [asks_again, asks_again, False]
     retry.record_success()
     retry.rotate(0)
-    assert not retry.ask_again(response)
+    assert not ask_again(retry, response)
 
 
 @pytest.mark.parametrize(("former_leader", "asks_again"), [("a:1", False), ("b:1", True)])
@@ -205,7 +211,16 @@ def test_a_member_without_a_leader_is_asked_again_unless_it_was_the_leader(forme
     retry = RetryPolicy(pool, runtime, "test")
     assert label(retry.endpoint) == "a0"
     pool.record_leader_hint(former_leader)
-    assert retry.ask_again(HttpResponse(503, {"pyraft-members": "1"}, b"")) == asks_again
+    assert ask_again(retry, HttpResponse(503, {"pyraft-members": "1"}, b"")) == asks_again
+
+
+@pytest.mark.parametrize(
+    ("names", "spare", "wait"), [("a b", 5, 0.5), ("a b", 0.4, 0.2), ("a b", 0.05, 0), ("a", 5, 0)]
+)
+def test_a_second_attempt_leaves_half_of_the_time_for_another_server(names, spare, wait):
+    runtime = ThreadRuntime()
+    retry = RetryPolicy(new_pool(names, runtime), runtime, "test")
+    assert retry.second_attempt_wait(HttpResponse(503, {"pyraft-members": "1"}, b""), spare) == wait
 
 
 @pytest.mark.parametrize(("has_leader", "expected"), [(True, "a b"), (False, "a b c")])
