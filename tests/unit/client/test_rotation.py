@@ -201,7 +201,8 @@ def test_a_member_is_asked_again_only_once_and_only_if_no_other_leader_is_known(
     assert [ask_again(retry, response, is_late=False) for _ in range(3)] == [asks_again, asks_again, False]
     retry.record_success()
     retry.rotate(0)
-    assert not ask_again(retry, response)
+    # The next member, which is b, gets a second attempt only if the election is over.
+    assert ask_again(retry, response) == ("pyraft-leader" in headers)
 
 
 @pytest.mark.parametrize(("former_leader", "asks_again"), [("a:1", False), ("b:1", True)])
