@@ -2,6 +2,7 @@
 
 import threading
 import time
+from collections import Counter
 from contextlib import closing, contextmanager
 
 import pytest
@@ -82,3 +83,23 @@ def test_an_interrupt_during_the_probe_cancels_the_request(monkeypatch):
         with pytest.raises(NotDeliveredError):
             write(idle=60)
         assert [*connections] == [[WRITE, PROBE]]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "lengths"), [([503, 504, 503] * 2 + [200], [3, 3, 1]), ([503, 503, 200, 504, 504, 200], [6])]
+)
+def test_a_connection_is_replaced_if_its_server_stays_unavailable(statuses, lengths):
+    """A load balancer sends all requests of one connection to the same member."""
+    requests, remaining = Counter(), iter(statuses)
+
+    def answer(method, path, body):
+        if path != WRITE:
+            return 200, b""
+        requests[threading.current_thread()] += 1
+        return next(remaining), b""
+
+    with Mock(answer).running() as address, closing(SocketTransport(ClientRuntime())) as transport:
+        for _ in statuses:
+            transport.request(*parse_endpoints(address), HttpRequest("POST", WRITE), WAIT_TIMEOUT)
+
+    assert [*requests.values()] == lengths
