@@ -152,6 +152,20 @@ def test_a_connection_follows_another_only_from_a_silent_server_to_one_that_has_
     assert label(retry.endpoint) == expected
 
 
+def test_a_server_that_was_silent_gets_a_turn_again_once_the_last_responder_has_failed():
+    runtime = ticking_runtime()
+    pool = new_pool("a b", runtime)
+    retry = RetryPolicy(pool, runtime, "test")
+    pool.record_silence(retry.endpoint)
+    pool.record_response(Endpoint("b", 1))
+    visited = []
+    for _ in range(2):
+        retry.rotate(0)
+        retry.leave_silent_server()
+        visited.append(label(retry.endpoint))
+    assert visited == ["b0", "a0"]
+
+
 @pytest.mark.parametrize(("choice", "expected"), [(0, "127.0.0.2:1"), (1, "127.0.0.1:1")])
 def test_a_name_with_several_members_is_left_for_a_member_at_another_ip_address(choice, expected):
     runtime = ThreadRuntime()
