@@ -96,6 +96,19 @@ def test_two_refusals_with_a_response_between_them_are_no_problem(firewall):
     assert (firewall.refusals, firewall.problems()) == (0, [])
 
 
+def test_a_brief_refusal_is_no_problem_although_no_request_follows(firewall):
+    firewall.refusals = 1 << 30
+    firewall.read_for(1)
+    firewall.cluster.run(7)
+    assert firewall.problems() == []
+
+
+def test_the_problem_ends_when_the_follower_no_longer_hears_from_the_leader(closed):
+    closed.cluster.partition(closed.follower)
+    closed.cluster.run(2)
+    assert closed.problems() == []
+
+
 def test_a_leader_that_no_longer_sends_is_not_reported_as_heard():
     config = Config(heartbeat_timeout=10, election_timeout=10)
     with SimCluster(3, 1, config=config) as cluster:

@@ -152,6 +152,36 @@ def test_a_connection_follows_another_only_from_a_silent_server_to_one_that_has_
     assert label(retry.endpoint) == expected
 
 
+@pytest.mark.parametrize(
+    ("current", "silent", "last", "is_verified", "moves"),
+    [
+        ("a", "a", "c", False, True),
+        ("a", "b", "c", False, False),  # That a leads to b is only a guess.
+        ("a", "127.0.0.1", "c", True, True),
+        ("b", "a", "c", False, True),
+        ("b", "a", "a", False, False),
+    ],
+)
+def test_a_client_with_one_configured_server_moves_only_on_evidence(
+    current, silent, last, is_verified, moves
+):
+    pool = new_pool("a", ticking_runtime())
+    if is_verified:
+        pool.verified = frozenset([Endpoint(silent, 1)])
+    pool.record_silence(Endpoint(silent, 1))
+    pool.record_response(Endpoint(last, 1))
+    assert pool.unless_silent(Endpoint(current, 1)).host == (last if moves else current)
+
+
+@pytest.mark.parametrize(("headers", "expected"), [({"pyraft-members": "1"}, "b"), ({}, "a")])
+def test_only_a_member_that_reports_no_leader_counts_as_cut_off(headers, expected):
+    runtime = ticking_runtime()
+    pool = new_pool("a b", runtime)
+    RetryPolicy(pool, runtime, "test").record_timeout(HttpResponse(503, headers, b""), 0)
+    pool.record_response(Endpoint("b", 1))
+    assert pool.first().host == expected
+
+
 def test_a_server_that_was_silent_gets_a_turn_again_once_the_last_responder_has_failed():
     runtime = ticking_runtime()
     pool = new_pool("a b", runtime)
