@@ -243,6 +243,19 @@ FAIL_FAST = Suite(
     ),
 )
 
+SECOND_ATTEMPTS = Suite(
+    "a client leaves a member that fails, even if it has waited there for an election before",
+    ("tests/sim/scenarios/test_silent_member.py",),
+    (
+        (
+            "second-attempt-outlasts-its-election",
+            "client/session.py",
+            "self._is_cluster_slow = self._asks_again = False",
+            "self._is_cluster_slow = False",
+        ),
+    ),
+)
+
 SUITES = (
     DIRECT_REQUESTS,
     CLIENT_SESSION,
@@ -254,4 +267,5 @@ SUITES = (
     CLIENT_AVAILABILITY,
     BATCH_SIZES,
     FAIL_FAST,
+    SECOND_ATTEMPTS,
 )
