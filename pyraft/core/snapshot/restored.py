@@ -61,14 +61,14 @@ class RestoredSnapshot:
         return False
 
     def find_unlisted(self) -> SnapshotMeta | None:
-        """Return the accepted snapshot if the log continues from it, and the store lists none in its place.
+        """Return the accepted snapshot if the log continues from it, and the store lists none that is as new.
 
         No write commits until a quorum has that snapshot, so the followers must not depend on the listing.
         """
         meta, position = self._accepted, self._node.state.log.snapshot
         if meta is None or snapshot_position(meta) != position:
             return None
-        return None if any(snapshot_position(other) == position for other in self._list()) else meta
+        return None if any(snapshot_position(other) >= position for other in self._list()) else meta
 
     def _wait_for(self, condition: Callable[[], bool], is_stopping: Callable[[], bool]) -> bool:
         runtime = self._node.runtime
