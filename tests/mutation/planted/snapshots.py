@@ -154,7 +154,7 @@ RESTORE_LISTINGS = Suite(
         (
             "listing-restore-sent-despite-its-replacement",
             "core/snapshot/restored.py",
-            "None if any(snapshot_position(other) == position for other in self._list()) else meta",
+            "None if any(snapshot_position(other) >= position for other in self._list()) else meta",
             "meta",
         ),
         (
