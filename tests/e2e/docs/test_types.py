@@ -13,8 +13,9 @@ from tests.support.doc_pages import BLOCKS, FRAGMENTS, PROGRAMS
 from tests.support.project import PROJECT
 from tests.support.web_page import FILES
 
-# Fragments use names from the surrounding text, and may import packages that are not installed.
-PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'
+# Fragments use names from the surrounding text, may import packages that are not installed, and may be
+# lines of a coroutine.
+PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped, top-level-await"\n'
 # `make types` checks examples/workers, whose modules have the same names as those of other examples.
 EXAMPLES = sorted({*PROJECT.glob("examples/**/*.py")} - {*PROJECT.glob("examples/workers/**/*.py")})
 
