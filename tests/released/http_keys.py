@@ -1,6 +1,6 @@
 """Collect the JSON keys and metric names that a running cluster serves.
 
-    PYTHONPATH=CHECKOUT python tests/released/http_keys.py tests/released/http-COMMIT.json
+    PYTHONPATH=CHECKOUT python tests/released/http_keys.py tests/released/http.json
 
 Uses only the public API and the checkout's test support, so that it also runs against a new release.
 """

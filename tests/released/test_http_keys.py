@@ -1,4 +1,4 @@
-"""A cluster still serves every JSON key and metric of each release. New ones may be added."""
+"""A cluster still serves every JSON key and metric of the previous release. New ones may be added."""
 
 from __future__ import annotations
 
@@ -8,21 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.released.http_keys import collect
-from tests.support.releases import releases_since
 
-RELEASES = [
-    json.loads((Path(__file__).parent / f"http-{commit}.json").read_text())
-    for commit in releases_since("3a9a34c")
-]
+RELEASED = json.loads((Path(__file__).parent / "http.json").read_text())
 
 
 def missing(found):
     return [
-        f"{source}: {key}"
-        for release in RELEASES
-        for source, keys in release.items()
-        for key in keys
-        if key not in found[source]
+        f"{source}: {key}" for source, keys in RELEASED.items() for key in keys if key not in found[source]
     ]
 
 

@@ -94,7 +94,6 @@ QUICK = (
     "tests/e2e/examples/test_workers.py",
     "tests/released/test_recordings.py",
     "tests/released/test_versioned_data.py",
-    "tests/released/test_copied_web_files.py",
     "tests/sim/conformance/test_check_fsm.py::test_harmless_habit_around_restore_passes",
     "tests/sim/conformance/test_check_fsm.py::test_mistake_around_restore_is_rejected",
     "tests/sim/conformance/test_check_fsm.py::test_restore_sees_the_context_variables_of_the_caller",

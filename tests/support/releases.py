@@ -26,6 +26,9 @@ STABLE_LEASE_OPTION = f"--set=leader_lease_timeout={STABLE_TIMEOUT}"
 FIRST_OF_THEIR_FORMAT = ("f95b1a6c", "25136759", "f52ef072", "ca04cdff", "4ede6e94", "8dc98df5")
 """The releases that added a cluster version or a server's format. The tutorial's tests cover 0.8's ``RetryCache``."""
 
+PREVIOUS = "c4f5c1db"
+"""The release whose manual is a promise, and from which a running cluster can be upgraded."""
+
 _SHARED = "RELEASES_FOLDER"
 
 
