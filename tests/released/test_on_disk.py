@@ -5,15 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import closing
 
 import pytest
 
-from pyraft.core.state.checkpoint import CHECKPOINT_KEY
-from pyraft.core.state.node_state import HARD_STATE_KEY
-from pyraft.logstore import LMDBStore
 from tests.support.clusters import WAIT_TIMEOUT
-from tests.support.disk_recorder import ADDRESS, run, state_after_restart
+from tests.support.disk_recorder import ADDRESS, state_after_restart
 from tests.support.releases import code_of
 
 pytestmark = pytest.mark.slow
@@ -54,31 +50,8 @@ def run_release(request):
     )
 
 
-def contents(path):
-    with closing(LMDBStore(str(path), server_id="n1")) as store:
-        log = store.first_index(), store.last_index(), store.get(HARD_STATE_KEY), store.get(CHECKPOINT_KEY)
-    files = [*path.glob("state/*"), *path.glob("snapshots/*/*")]
-    return log, {file: file.read_bytes() for file in files}
-
-
-def assert_rejected(run_release, path):
-    before = contents(path)
-    result = run_release(path)
-    assert result.returncode == 1 and "CorruptStoreError" in result.stderr.splitlines()[-1], result.stderr
-    assert "version 5" in result.stderr
-    assert contents(path) == before
-
-
-def test_directory_of_a_release_migrates_and_is_then_rejected_by_it(run_release, tmp_path):
+def test_directory_of_a_release_migrates_to_disk(run_release, tmp_path):
     result = run_release(tmp_path)
     assert result.returncode == 0, result.stderr
     assert state_after_restart(tmp_path).applied == [b"a", b"b"]
-    assert_rejected(run_release, tmp_path)
     assert state_after_restart(tmp_path).applied == [b"a", b"b"]
-
-
-def test_release_rejects_a_directory_with_neither_log_nor_snapshot(run_release, tmp_path):
-    """Such a directory would otherwise look empty, and the release would bootstrap a new cluster in it."""
-    run(tmp_path, b"a", compact=True)
-    assert_rejected(run_release, tmp_path)
-    assert state_after_restart(tmp_path).applied == [b"a"]

@@ -12,13 +12,11 @@ from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT, environment
-from tests.support.releases import code_of
+from tests.support.releases import PREVIOUS, code_of
 from tests.support.serve_processes import Process, is_ready, pyraft
 
 pytestmark = pytest.mark.slow
 
-EARLIER = "f41b2d39"
-"""The last version that appended a no-op and the configuration on each of several voters."""
 ORDERS = """
 from pyraft import FSM
 
@@ -72,8 +70,7 @@ def test_survivors_keep_the_longer_log(tmp_path, monkeypatch, behind, ahead):
     (tmp_path / "orders.py").write_text(ORDERS)
     (lost := tmp_path / "lost").mkdir()
     members = {f"n{number}": port for number, port in enumerate(free_ports(5), 1)}
-    # The earlier command ranks n1's log first, so it works only if n1 is ahead.
-    mixed = (code_of(EARLIER), PROJECT) if ahead == "n1" else (PROJECT, code_of(EARLIER))
+    mixed = (code_of(PREVIOUS), PROJECT) if ahead == "n1" else (PROJECT, code_of(PREVIOUS))
     # A new cluster takes the highest version of its code, which the earlier servers must support.
     with serving(lost, members, members, mixed[1]) as servers:
         order(servers[behind], range(10))

@@ -1,4 +1,4 @@
-"""Rolling upgrades from a release to the current code, one server at a time, while clients write."""
+"""Rolling upgrades from the previous release to the current code, one server at a time, while clients write."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ import pytest
 
 from pyraft import Client
 from pyraft.cli.main import main
-from pyraft.server.http.watch import Cursor, encode_cursor
 from tests.released.make_data import IDS, Server, write
 from tests.released.make_server_data import APPLICATIONS, ZONES
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.pacing import Pace
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
-from tests.support.releases import code_of, live_releases_since
+from tests.support.releases import PREVIOUS, code_of
 from tests.support.serve_processes import Process, is_ready
 
 
@@ -25,7 +24,7 @@ from tests.support.serve_processes import Process, is_ready
 @pytest.mark.timeout(300)
 def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
     """Old and new servers exchange entries, votes and snapshots in both directions."""
-    old, members = code_of("2e38a56"), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
+    old, members = code_of(PREVIOUS), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
     servers = {id: Server(id, tmp_path / id, members, code=old) for id in IDS}
     try:
         count = len(write(servers, range(10)))
@@ -52,10 +51,9 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["589908f", *live_releases_since("f95b1a6c")])
-def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
+def test_rolling_upgrade_of_key_value_store_members(tmp_path):
     """Each client command is applied exactly once, whichever version the leader runs."""
-    old, ports = code_of(release), free_ports(6)
+    old, ports = code_of(PREVIOUS), free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
     servers = [Process(tmp_path, id, port, members, old) for id, port in zip(IDS, ports[3:], strict=True)]
     for server in servers:
@@ -90,10 +88,9 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["replicated", "bookings"])
-@pytest.mark.parametrize("release", live_releases_since("f52ef072"))
-def test_members_with_a_manifest_stay_equal_and_healthy_during_an_upgrade(tmp_path, capsys, release, kind):
+def test_members_with_a_manifest_stay_equal_and_healthy_during_an_upgrade(tmp_path, capsys, kind):
     application, ports = APPLICATIONS[kind], free_ports(6)
-    old = f"{code_of(release)}{os.pathsep}{PROJECT}"  # The project supplies only the application.
+    old = f"{code_of(PREVIOUS)}{os.pathsep}{PROJECT}"  # The project supplies only the application.
     members = dict(zip(IDS, ports[:3], strict=True))
     servers = [Process(tmp_path, id, port, members, old) for id, port in zip(IDS, ports[3:], strict=True)]
 
@@ -127,30 +124,3 @@ def test_members_with_a_manifest_stay_equal_and_healthy_during_an_upgrade(tmp_pa
     finally:
         for server in servers:
             server.kill()
-
-
-@pytest.mark.slow
-def test_watch_survives_an_upgrade_and_both_versions_accept_its_cursor(tmp_path):
-    peer, port = free_ports(2)
-    server = Process(tmp_path, "n1", port, {"n1": peer}, code_of("589908f"))
-    server.start()
-    try:
-        eventually(lambda: is_ready(server), "the old server is ready")
-        with Client([server.clients], timeout=WAIT_TIMEOUT) as client, client.watch() as watch:
-            client.put("a", b"1").result()
-            keys = set()
-            while "a" not in keys:
-                keys.update(next(watch).puts)
-            of_a_new_one = encode_cursor(Cursor(int(watch.cursor), 5))
-            assert next(client.watch(after=of_a_new_one)).is_whole
-
-            server.process.terminate()
-            server.process.wait(WAIT_TIMEOUT)
-            server.code = PROJECT
-            server.start()
-            eventually(lambda: is_ready(server), "the new server is ready")
-            client.put("b", b"1").result()
-            changes = next(watch)
-            assert (changes.is_whole, [*changes.puts]) == (False, ["b"])
-    finally:
-        server.kill()

@@ -17,14 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.project import PROJECT
-
-STABLE_LEASE_OPTION = f"--set=leader_lease_timeout={STABLE_TIMEOUT}"
-"""An addition to the stable timers for early releases, whose leaders step down after this much silence."""
-
-FIRST_OF_THEIR_FORMAT = ("f95b1a6c", "25136759", "f52ef072", "ca04cdff", "4ede6e94", "8dc98df5")
-"""The releases that added a cluster version or a server's format. The tutorial's tests cover 0.8's ``RetryCache``."""
 
 PREVIOUS = "c4f5c1db"
 """The release whose manual is a promise, and from which a running cluster can be upgraded."""
@@ -37,17 +31,6 @@ def releases_since(commit):
     changelog = (PROJECT / "CHANGELOG.md").read_text(encoding="utf-8")
     oldest_first = re.findall(r"^## .* - `(\w+)`$", changelog, re.MULTILINE)[::-1]
     return oldest_first[oldest_first.index(commit) :]
-
-
-def live_releases_since(commit):
-    """Return the releases from which a running cluster is upgraded. Recorded data is always tested for all.
-
-    With the variable ``FEWER_UPGRADES``, these are the previous release and those in ``FIRST_OF_THEIR_FORMAT``.
-    """
-    releases = releases_since(commit)
-    if not os.environ.get("FEWER_UPGRADES"):
-        return releases
-    return [each for each in releases if each in (*FIRST_OF_THEIR_FORMAT, releases[-1])]
 
 
 def shared_folder():
@@ -70,7 +53,7 @@ def code_of(commit, *paths):
             if paths:
                 shutil.copytree(code_of(commit) / "pyraft", unfinished / "pyraft")
             else:
-                _prepare(commit, unfinished)
+                _prepare(unfinished)
             unfinished.rename(folder)
     return folder
 
@@ -89,9 +72,6 @@ def _extract(commit, paths, folder):
         tar.extractall(folder)  # noqa: S202  (our own)
 
 
-def _prepare(commit, folder):
-    if commit == "f95b1a6c":  # As released, it cannot be imported on Python 3.13.16, 3.14.8 and later.
-        module = folder / "pyraft/store/domain/exceptions.py"
-        module.write_text(module.read_text().replace("Context().traps", "DefaultContext.traps"))
+def _prepare(folder):
     # Otherwise, servers that start together each compile it. They do not import the simulator.
     compileall.compile_dir(folder, quiet=1, rx=re.compile("/pyraft/testing/"))

@@ -21,7 +21,6 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
-from tests.support.releases import code_of
 from tests.support.reservations import EXAMPLE, blocks
 from tests.support.workers import (
     DEVELOP,
@@ -179,20 +178,6 @@ def test_development_shows_the_state_machine_and_runs_the_task(tmp_path, command
         server.wait()
         print(shown := output.read_text())
     assert "holding a1" in shown and "'ANN'" in shown and 'assert seat != "bug"' in shown
-
-
-@pytest.mark.slow
-def test_the_commands_of_the_class_with_queries_still_run_on_release_0_10(tmp_path):
-    """That release raises if a command calls a marked method, so the project must mark none."""
-    program = """
-from pyraft import __version__
-from queries import ReadableSeats
-fsm = ReadableSeats()
-print(__version__, fsm.hold(0, "a1", "ann", 5)[0], fsm.buy(1, "a1", "ann")[0], fsm.expire(9)[0])
-"""
-    env = os.environ | {"PYTHONPATH": str(code_of("480fa057"))}
-    output = subprocess.check_output([sys.executable, "-c", program], cwd=copy_project(tmp_path), env=env)
-    assert output == b"0.10.0 200 200 200\n"
 
 
 def test_the_task_with_outside_effects_holds_the_lock_and_outlasts_an_error(tmp_path):

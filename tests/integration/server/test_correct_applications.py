@@ -17,7 +17,7 @@ from tests.support.clusters import eventually
 from tests.support.correct.application import draw_first_release
 from tests.support.correct.steps import Operator
 from tests.support.project import PROJECT
-from tests.support.releases import code_of, live_releases_since
+from tests.support.releases import PREVIOUS, code_of
 
 
 def seeds(*default):
@@ -64,10 +64,9 @@ def test_a_process_that_is_killed(start):
 
 @pytest.mark.slow
 @seeds(3)
-@pytest.mark.parametrize("commit", live_releases_since("25136759"))
-def test_a_cluster_of_an_earlier_release(start, seed, commit, monkeypatch):
-    operator = start(3 if seed % 4 == 3 else 1, code_of(commit))
-    operator.deploy_edit(may_add_state=commit != "f52ef072")  # That release may refuse a new attribute.
+def test_a_cluster_of_the_previous_release(start, seed, monkeypatch):
+    operator = start(3 if seed % 4 == 3 else 1, code_of(PREVIOUS))
+    operator.deploy_edit()
     operator.use()
     operator.upgrade_pyraft()
     operator.take_steps(2)

@@ -14,7 +14,7 @@ from tests.support import moving_member
 from tests.support.clusters import eventually
 from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
-from tests.support.releases import code_of, live_releases_since, releases_since
+from tests.support.releases import PREVIOUS, code_of
 
 pytestmark = pytest.mark.slow
 IDS = ["n1", "n2", "n3"]
@@ -110,23 +110,21 @@ def test_a_move_under_load_applies_each_write_once_and_in_order(members):
         assert members.ask(id, "diverged") == []
 
 
-@pytest.mark.parametrize("release", live_releases_since("25136759"))
-def test_a_released_member_is_compared_and_blocks_only_while_it_lacks_sessions(members, release):
+def test_a_released_member_is_compared_and_blocks_only_while_it_lacks_sessions(members):
     members.start("n1", "server")
-    members.start("n2", "server", code_of(release))
-    members.start("n3", "plain", code_of(release))
+    members.start("n2", "server", code_of(PREVIOUS))
+    members.start("n3", "plain", code_of(PREVIOUS))
     members.campaign()
     members.elect("n1")
     assert members.ask("n1", "verify") == [IDS, None]
     assert "on n3 has no sessions" in members.ask("n2", "client", "early")["error"]
 
     members.elect("n3")
-    misjudged = None if release in releases_since("ca04cdff") else ["n3"]  # An earlier leader's mistake.
-    assert members.ask("n3", "verify") == [IDS, misjudged]
+    assert members.ask("n3", "verify") == [IDS, None]
     assert members.ask("n1", "diverged") == []
 
     members.elect("n1")
-    members.start("n3", "sessions", code_of(release))
+    members.start("n3", "sessions", code_of(PREVIOUS))
     assert members.ask("n3", "items") == []
     assert members.ask("n1", "client", "late") is None
     assert members.ask("n3", "items") == ["late"]

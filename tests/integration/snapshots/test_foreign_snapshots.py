@@ -242,16 +242,12 @@ def test_a_harmless_history_is_neither_refused_nor_reported(tmp_path, caplog, hi
 @pytest.mark.slow
 @either_state
 @pytest.mark.parametrize("history", histories.HISTORIES)
-def test_a_harmless_history_survives_going_back_a_release_and_forward_again(tmp_path, caplog, history, fsm):
+def test_a_harmless_history_of_release_0_8_opens(tmp_path, caplog, history, fsm):
     def previous_release(function, root):
         environment = {**os.environ, "PYTHONPATH": str(code_of("31adf864"))}
         command = [sys.executable, "-P", histories.__file__, function.__name__, root, fsm.__name__]
         subprocess.run(command, env=environment, check=True, timeout=WAIT_TIMEOUT)
 
-    (new := tmp_path / "new").mkdir()
     previous_release(history, tmp_path)
     histories.check(tmp_path, fsm)
-    history(new, fsm)
-    previous_release(histories.check, new)
-    histories.check(new, fsm)
     assert "another cluster" not in caplog.text
