@@ -99,9 +99,7 @@ def _run(program: list[str], hold: Hold, ttl: float) -> tuple[int | None, Keyboa
     """
     from .lock_exec import heeded_interrupts  # It needs Unix, but open_client is used on Windows too.
 
-    # Both variables hold the fencing token. Existing scripts read the older name, PYRAFT_TOKEN_OF_LOCK.
-    token = str(hold.token)
-    environment = {**os.environ, "PYRAFT_FENCING_TOKEN": token, "PYRAFT_TOKEN_OF_LOCK": token}
+    environment = {**os.environ, "PYRAFT_FENCING_TOKEN": str(hold.token)}
     channel, remote = socket.socketpair()
     command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
     command += [str(remote.fileno()), str(os.getpgrp()), *program]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from .gateway.gateway import Gateway
 from .http.app import App
-from .http.auth import AccessList, Authorizer, Guard, Rights
+from .http.auth import AccessList, Authorizer
 from .server import Server
 
-__all__ = ["AccessList", "App", "Authorizer", "Gateway", "Guard", "Rights", "Server"]
+__all__ = ["AccessList", "App", "Authorizer", "Gateway", "Server"]

@@ -34,11 +34,6 @@ else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-Loan = Grant
-"""Alias of ``Grant``."""
-Lending = SemaphoreInfo
-"""Alias of ``SemaphoreInfo``."""
-
 __all__ = [
     "Changes",
     "CommandContext",
@@ -46,8 +41,6 @@ __all__ = [
     "Entry",
     "Grant",
     "Holder",
-    "Lending",
-    "Loan",
     "Page",
     "QueueSize",
     "Replicated",

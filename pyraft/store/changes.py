@@ -210,13 +210,8 @@ class Changes:
     """The cursor to use for the next request."""
     puts: dict[str, Entry]
     deletes: list[str]
-    is_whole: bool
-    """Alias of ``is_full``."""
-
-    @property
-    def is_full(self) -> bool:
-        """Whether ``puts`` is a full snapshot, in which case the reader must drop every key that is not in it."""
-        return self.is_whole
+    is_full: bool
+    """Whether ``puts`` is a full snapshot, in which case the reader must drop every key that is not in it."""
 
 
 class Sizes(NamedTuple):

@@ -241,16 +241,6 @@ def _report_ttl_time(previous: int, milliseconds: int) -> bytes:
     return _encode("ttl_elapsed", previous, milliseconds)
 
 
-stock = enqueue
-"""Alias of ``enqueue``."""
-take = acquire
-"""Alias of ``acquire``."""
-back = release
-"""Alias of ``release``."""
-done = ack
-"""Alias of ``ack``."""
-
-
 def check(data: bytes) -> None:
     """Validate an encoded command from an untrusted source before it is appended to the log.
 

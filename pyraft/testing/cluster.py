@@ -63,7 +63,6 @@ class SimCluster(BaseCluster):
     Attributes:
         servers: The servers, keyed by ID: "n1", "n2" and so on.
         checker: The invariant checker, which observes every step.
-        judge: Alias of ``checker``.
         history: The operations of the ``KvFsm`` clients, with their results.
         commands: The operations of the clients that use ``draw_command``. Each operation's input is the
             command, and its key is None.

@@ -729,11 +729,6 @@ class RunResult:
             return failure.label
         return type(failure).__name__
 
-    @property
-    def promise(self) -> str:
-        """Alias of ``invariant``."""
-        return self.invariant
-
 
 def load_fsm(name: str) -> Callable[[], FSM]:
     """Import the state machine factory named ``module:Class``, or return ``KvFsm`` for "".

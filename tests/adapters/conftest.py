@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft import Client
-from pyraft.server import Rights
+from pyraft.server import AccessList
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
@@ -36,7 +36,7 @@ def secured(tmp_path):
     """A server that requires TLS, and either the token or a client certificate."""
     members, clients = Authority(tmp_path, "members"), Authority(tmp_path, "clients")
     token = "se/cr@et"
-    rights = Rights(
+    rights = AccessList(
         [("app", "write", hashlib.sha256(token.encode()).hexdigest()), ("worker", "write", "certificate")]
     )
     with running(tmp_path / "secured", 1, tls=members.tls("n1", client_ca=clients.file), rights=rights) as (

@@ -65,10 +65,10 @@ def populate(leader: Server) -> int:
         return read_answer(leader.raft.apply_log(log).result(TIMEOUT))
 
     sessions = [apply(b"", extensions.open_session(600.0)) for _ in range(4)]
-    apply(commands.stock("queue", b"item"), extensions.do())
+    apply(commands.enqueue("queue", b"item"), extensions.do())
     for session in sessions:
-        apply(commands.take("lock", 1, b"note"), extensions.do(session, 1))
-        apply(commands.take("queue"), extensions.do(session, 2))
+        apply(commands.acquire("lock", 1, b"note"), extensions.do(session, 1))
+        apply(commands.acquire("queue"), extensions.do(session, 2))
     request(leader, "DELETE", f"/v1/sessions/{sessions[3]}")
     return sessions[0]
 

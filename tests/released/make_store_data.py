@@ -40,18 +40,18 @@ def populate(raft: Raft, name: str) -> dict[str, int]:
     )
     apply(raft, commands.write(deletes=[f"{name}/gone"]))
     for item in (b"redelivered", b"taken", b"queued"):
-        apply(raft, commands.stock(f"{name}/queue", item))
-    apply(raft, commands.take(f"{name}/queue"), extensions.do(closed, 1))
+        apply(raft, commands.enqueue(f"{name}/queue", item))
+    apply(raft, commands.acquire(f"{name}/queue"), extensions.do(closed, 1))
     apply(raft, b"", extensions.end_session(closed))
     for session in (holder, waiter):
         for number, command in enumerate(
             [
                 commands.add(f"{name}/counter", 5),
                 commands.write({f"{name}/ephemeral/{session}": b"here"}, bound=True),
-                commands.take(f"{name}/lock", 1, b"session %d" % session),
-                commands.take(f"{name}/semaphore", 3),
-                commands.take(f"{name}/queue"),
-                commands.take(f"{name}/empty-queue"),
+                commands.acquire(f"{name}/lock", 1, b"session %d" % session),
+                commands.acquire(f"{name}/semaphore", 3),
+                commands.acquire(f"{name}/queue"),
+                commands.acquire(f"{name}/empty-queue"),
             ],
             start=1,
         ):
@@ -67,7 +67,7 @@ def state_of(sessions: Sessions, store: Store) -> dict[str, Any]:
         "grants": sorted(
             [session, grant.shelf, grant.ticket, grant.token, grant.item.hex(), grant.attempt]
             for session in sessions.open
-            for grant in store.loans(session)
+            for grant in store.grants(session)
         ),
         "semaphores": sorted(
             [

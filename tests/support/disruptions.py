@@ -25,7 +25,7 @@ class Caller:
 
     @property
     def grants(self):
-        return self.sim.gateway().store.loans(self.id)
+        return self.sim.gateway().store.grants(self.id)
 
     def wait_for_grant(self):
         self.sim.cluster.run_until(lambda: self.grants)

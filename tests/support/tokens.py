@@ -6,10 +6,10 @@ import hashlib
 
 import pytest
 
-from pyraft.server import Rights, reload
+from pyraft.server import AccessList, reload
 from pyraft.transport import tls as certificates
 
-RIGHTS = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
+RIGHTS = AccessList([("app", "write", hashlib.sha256(b"secret").hexdigest())])
 
 
 @pytest.fixture(autouse=True)

@@ -716,11 +716,6 @@ class Hold:
         """Seconds for which the grant is guaranteed to last, even if no server responds from now on."""
         return 0.0 if self.is_gone else max(self._tracker.remaining, 0.0)
 
-    @property
-    def left(self) -> float:
-        """Alias of ``remaining``."""
-        return self.remaining
-
     def release(self) -> RaftFuture[None]:
         """Release the grant, and return a future that completes once other clients can acquire it."""
         return self._release(b"")

@@ -76,7 +76,6 @@ class BaseCluster:
         may_share_thread = self._has_builtin_fsm or fsm in (KvFsm, OnDiskKvFsm, on_disk_with_sessions)
         self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=may_share_thread)
         self.checker = InvariantChecker(self)
-        self.judge = self.checker  # alias
         # A workload may replace this method later, to accept the errors that it provokes.
         self._error_log = ErrorLog(self.scheduler, lambda *error: self.checker.logged_error(*error))
         self._error_log.install()

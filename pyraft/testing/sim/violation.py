@@ -7,14 +7,13 @@ class Violation(AssertionError):
     """An invariant was violated.
 
     Args:
-        promise: The ID of the invariant.
+        invariant: The ID of the invariant.
         what: A description of the violation.
 
     Attributes:
         invariant: The ID of the violated invariant, such as ``"I5"``.
-        promise: Alias of ``invariant``.
     """
 
-    def __init__(self, promise: str, what: str) -> None:
-        super().__init__(f"{promise}: {what}")
-        self.invariant = self.promise = promise
+    def __init__(self, invariant: str, what: str) -> None:
+        super().__init__(f"{invariant}: {what}")
+        self.invariant = invariant

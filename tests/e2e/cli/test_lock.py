@@ -37,19 +37,11 @@ def run(server, *arguments):
 
 
 def test_child_runs_without_a_shell_and_receives_the_fencing_token(server):
-    program = "import os, sys; print(os.environ['PYRAFT_TOKEN_OF_LOCK'], sys.argv[1:]); sys.exit(7)"
+    program = "import os, sys; print(os.environ['PYRAFT_FENCING_TOKEN'], sys.argv[1:]); sys.exit(7)"
     code, first, error = run(server, "a 'b'", "--", sys.executable, "-c", program, "$HOME", "--x", "--", "*")
     assert (code, error) == (7, "")
     assert first.partition(" ")[2] == "['$HOME', '--x', '--', '*']\n"
     assert int(first.split()[0]) > 0
-
-
-def test_child_receives_the_same_fencing_token_under_both_names(server):
-    program = "import os; print(os.environ['PYRAFT_FENCING_TOKEN'], os.environ['PYRAFT_TOKEN_OF_LOCK'])"
-    code, output, error = run(server, "both", "--", sys.executable, "-c", program)
-    assert (code, error) == (0, "")
-    token, older_name = map(int, output.split())
-    assert token == older_name > 0
 
 
 def test_child_gets_the_default_sigpipe_handler(server):

@@ -14,7 +14,7 @@ from pyraft import Client, NotAppliedError
 from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
 from pyraft.cli.process import ensure_temp_dir
-from pyraft.server import Rights
+from pyraft.server import AccessList
 from tests.support.certificates import make_tls
 from tests.support.clusters import EXPIRING_TIMEOUT
 from tests.support.http_clusters import running
@@ -52,7 +52,7 @@ def test_tls_mismatch_is_diagnosed_in_both_directions(tmp_path, capsys):
 
 
 def test_trailing_newline_in_a_token_is_ignored(tmp_path, capsys, monkeypatch):
-    rights = Rights([("ann", "write", hashlib.sha256(b"secret").hexdigest())])
+    rights = AccessList([("ann", "write", hashlib.sha256(b"secret").hexdigest())])
     with running(tmp_path, 1, rights=rights) as (server,):
         arguments = ["add", "count", "--servers", server.clients]
         assert main(arguments) == 2

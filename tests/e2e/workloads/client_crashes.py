@@ -201,7 +201,7 @@ class Followers(CrashingWorkload):
                     while not lines or lines[-1]["index"] < end:
                         changes = next(watch)
                         puts = {key: [one.revision, one.value.decode()] for key, one in changes.puts.items()}
-                        lines.append(record := {"index": changes.index, "is_whole": changes.is_whole})
+                        lines.append(record := {"index": changes.index, "is_whole": changes.is_full})
                         record |= {"puts": puts, "deletes": changes.deletes}
                 check_watch(lines, expected)
 

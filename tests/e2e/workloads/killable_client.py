@@ -90,7 +90,7 @@ def follow(client: Client, journal: Journal, rng: random.Random, name: str) -> N
             journal.record(
                 cursor=watch.cursor,
                 index=changes.index,
-                is_whole=changes.is_whole,
+                is_whole=changes.is_full,
                 puts=puts,
                 deletes=changes.deletes,
             )

@@ -162,7 +162,7 @@ class Queues(Workload):
         try:
             if gives_up:
                 was_done = False
-                job.give_back().result()
+                job.requeue().result()
             else:
                 job.done().result()
                 was_done = True
@@ -191,7 +191,7 @@ with open(folder + "/alone", "a") as alone, open(folder + "/tokens", "a") as tok
         fcntl.flock(alone, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the OS releases it when this process dies
     except BlockingIOError:
         tokens.write("overlap ")
-    tokens.write(os.environ["PYRAFT_TOKEN_OF_LOCK"] + "\\n")
+    tokens.write(os.environ["PYRAFT_FENCING_TOKEN"] + "\\n")
     tokens.flush()
     time.sleep(seconds)
 """

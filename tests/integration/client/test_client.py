@@ -27,7 +27,7 @@ from pyraft import (
     WouldDeadlockError,
 )
 from pyraft.client.reads import checked_max_age
-from pyraft.server import Rights
+from pyraft.server import AccessList
 from tests.support.certificates import make_tls
 from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
@@ -135,7 +135,7 @@ def test_coroutine_can_await_but_must_not_block(store):
         found = await asyncio.gather(*(store.get("async") for _ in range(20)))
         assert {entry.revision for entry in found} >= {revision} or found[0].revision > revision
         async for changes in store.watch("async"):
-            assert changes.is_whole
+            assert changes.is_full
             return changes.puts["async"].value
 
     assert asyncio.run(main()) in (b"1", b"2")
@@ -160,10 +160,10 @@ def test_watch_delivers_full_snapshot_then_changes(store):
     table = {}
     with store.watch("w/") as watch:
         for changes in watch:
-            table = dict(changes.puts) if changes.is_whole else table | changes.puts
+            table = dict(changes.puts) if changes.is_full else table | changes.puts
             for key in changes.deletes:
                 table.pop(key, None)
-            if changes.is_whole:
+            if changes.is_full:
                 assert {key: entry.value for key, entry in table.items()} == {"w/a": b"1", "w/b": b"\xff"}
                 store.write({"w/c": b"3", "other": b""}, deletes=["w/a"]).result()
             elif [*table] == ["w/b", "w/c"]:
@@ -171,15 +171,15 @@ def test_watch_delivers_full_snapshot_then_changes(store):
         cursor = watch.cursor
     store.put("w/d", b"4").result()
     again = next(store.watch("w/", after=cursor))
-    assert (again.is_whole, [*again.puts]) == (False, ["w/d"])
+    assert (again.is_full, [*again.puts]) == (False, ["w/d"])
 
 
 def test_failed_watch_raises_after_delivering_buffered_changes(store):
     watch = store.watch("fails")
     waiting = watch._stream.next()  # like a coroutine whose await was canceled
-    assert waiting.result(WAIT_TIMEOUT).is_whole
+    assert waiting.result(WAIT_TIMEOUT).is_full
     watch._stream.on_rejection(ConfigError("no more"))
-    assert next(watch).is_whole
+    assert next(watch).is_full
     with pytest.raises(ConfigError, match="no more"):
         next(watch)
 
@@ -373,7 +373,7 @@ def test_unretrieved_failure_is_logged(store, caplog):
 
 
 def test_client_authenticates_with_tls_and_bearer_token(tmp_path):
-    rights = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
+    rights = AccessList([("app", "write", hashlib.sha256(b"secret").hexdigest())])
     tls = make_tls(tmp_path, "ours")
     with running(tmp_path, size=1, tls=tls, rights=rights) as (server,):
         with Client(server.clients, tls=tls, token="secret", timeout=WAIT_TIMEOUT) as client:
@@ -426,7 +426,7 @@ def test_locks_and_watches_keep_an_unreferenced_client_alive(servers):
     del clients
     gc.collect()
     with lock, watch:
-        assert next(watch).is_whole
+        assert next(watch).is_full
     hold.check()
     hold.release().result()
     waiting.result().release().result()

@@ -131,7 +131,7 @@ def test_watch_converges_to_the_store_despite_a_small_history(tmp_path):
         end = client.put("w/end", b"").result()
         while "w/end" not in table:
             changes = watch._stream.mark_delivered(watch._stream.next().result(WAIT_TIMEOUT))
-            table = dict(changes.puts) if changes.is_whole else table | changes.puts
+            table = dict(changes.puts) if changes.is_full else table | changes.puts
             for key in changes.deletes:
                 table.pop(key, None)
         assert table["w/end"].revision == end
@@ -151,4 +151,4 @@ def test_lagging_watch_receives_an_empty_full_snapshot(tmp_path):
         client.put("other", bytes(300)).result()  # evicts the deletion from the history buffer
         with client.watch("w/", after=watch.cursor) as again:
             changes = again._stream.next().result(WAIT_TIMEOUT)
-        assert (changes.is_whole, changes.puts) == (True, {})
+        assert (changes.is_full, changes.puts) == (True, {})

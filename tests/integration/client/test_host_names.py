@@ -54,7 +54,7 @@ def test_a_paused_address_is_skipped_although_dns_shuffles_its_answers(dns, serv
         with Client(address, follow=False, timeout=WAIT_TIMEOUT) as client, client.watch() as watch:
             calls = client.put("a", b"1"), client.get("b")
             assert [call.exception() for call in calls] == [None, None]
-            assert next(watch).is_whole
+            assert next(watch).is_full
         dns["db.localhost"] = lambda: [OTHER, MEMBER]
         assert main(["members", "promote", "n1", "--servers", address]) == 0
 

@@ -108,7 +108,7 @@ def test_reads_writes_watches_and_locks_work_without_a_socket(tmp_path):
             assert two.get("n").result().value == b"2"
             assert two.get("n", max_age=math.inf).result()
             with two.watch("n") as watch:
-                assert next(watch).is_whole
+                assert next(watch).is_full
                 one.add("n").result()
                 assert next(watch).puts["n"].value == b"3"
             with one.lock("x"):

@@ -411,15 +411,14 @@ def test_failed_job_keeps_its_position_once_and_then_backs_off(servers, clients)
     assert jobs.take(timeout=0).result() is None
 
 
-@pytest.mark.parametrize(("requeue", "remaining"), [("requeue", "remaining"), ("give_back", "left")])
-def test_requeued_item_keeps_its_position_under_both_names(clients, requeue, remaining):
-    jobs = clients[0].queue(requeue)
+def test_requeued_item_keeps_its_position(clients):
+    jobs = clients[0].queue("requeue")
     jobs.put(b"first")
     jobs.put(b"second").result()
     job = jobs.take().result()
-    assert getattr(job, remaining) > 0
-    getattr(job, requeue)().result()
-    assert getattr(job, remaining) == 0
+    assert job.remaining > 0
+    job.requeue().result()
+    assert job.remaining == 0
     with jobs.take().result() as again:
         assert (again.item, again.attempt) == (b"first", 2)
 
@@ -430,7 +429,7 @@ def test_queue_delivers_items_near_the_command_size_limit(servers, clients):
     for attempt in (1, 2):
         job = jobs.take(timeout=0).result()
         assert (job.item, job.attempt) == (item, attempt)
-        job.give_back().result()
+        job.requeue().result()
     with clients[1].queue("large").take().result() as job:
         assert job.item == item
     eventually(lambda: is_idle(servers, "large"), "the job is acknowledged")

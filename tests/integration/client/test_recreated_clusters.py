@@ -157,7 +157,7 @@ def test_watch_receives_a_full_snapshot_of_the_new_cluster(start, tmp_path):
     recreate_cluster(start, tmp_path)
     with start(), client:
         for changes in (next(watch), next(client.watch(after=cursor))):
-            assert changes.is_whole
+            assert changes.is_full
             assert set(changes.puts) == {f"k/new/{number}" for number in range(30)}
 
 
@@ -173,7 +173,7 @@ def test_watch_resumes_after_a_server_restart(start):
         keys = set()
         while len(keys) < 3:
             changes = next(watch)
-            assert not changes.is_whole
+            assert not changes.is_full
             keys.update(changes.puts)
         assert keys == {"k/new/0", "k/new/1", "k/new/2"}
 
@@ -191,7 +191,7 @@ def test_watch_resets_after_restoring_a_foreign_backup_at_the_same_index(tmp_pat
             backup.seek(0)
             ours.raft.restore(backup).result(WAIT_TIMEOUT)
             changes = watch._stream.next().result(WAIT_TIMEOUT)
-            assert changes.is_whole
+            assert changes.is_full
             assert watch._stream.mark_delivered(changes).puts["x"].value == theirs.clients.encode()
             send_http(ours, "PUT", "/v1/keys/y", b"")
             assert [*watch._stream.next().result(WAIT_TIMEOUT).puts] == ["y"]

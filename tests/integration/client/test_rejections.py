@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from pyraft import Client, ConfigError, NotAppliedError, ReadTimeoutError
-from pyraft.server import Rights
+from pyraft.server import AccessList
 from pyraft.store.codec import pack
 from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
@@ -19,7 +19,7 @@ CLOSED = (401, 403, 404, 405, 421)
 
 
 def rights_for(right, *tokens):
-    return Rights([(token, right, hashlib.sha256(token.encode()).hexdigest()) for token in tokens])
+    return AccessList([(token, right, hashlib.sha256(token.encode()).hexdigest()) for token in tokens])
 
 
 def test_one_member_that_accepts_the_new_token_is_enough(tmp_path):
@@ -102,8 +102,8 @@ def test_rejection_becomes_final_if_the_other_members_stay_unreachable(monkeypat
 
 def test_rejected_release_is_retried_once_the_token_is_valid_again(tmp_path):
     """If a token is briefly missing from the token file, the session survives and would keep the lock."""
-    rights = Rights([("ann", "write", hashlib.sha256(b"ann").hexdigest())])
-    others = Rights([("bob", "write", hashlib.sha256(b"bob").hexdigest())])
+    rights = AccessList([("ann", "write", hashlib.sha256(b"ann").hexdigest())])
+    others = AccessList([("bob", "write", hashlib.sha256(b"bob").hexdigest())])
     with running(tmp_path, size=1, rights=rights) as (server,):
         ann = Client(server.clients, token="ann", ttl=60)
         hold = ann.lock("x").acquire().result()

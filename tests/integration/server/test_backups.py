@@ -10,7 +10,7 @@ import pytest
 
 from pyraft.cli import main
 from pyraft.cli.output import ProgressLine
-from pyraft.server import Rights
+from pyraft.server import AccessList
 from pyraft.server.http import backup
 from pyraft.snapshots.backup_file import check_backup
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -182,7 +182,7 @@ def test_backup_is_retryable_if_slots_run_out_before_its_first_byte(follower, mo
 
 def test_backup_restore_and_snapshot_require_admin_rights(tmp_path):
     tokens = [("reader", "read", "6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b")]
-    with running(tmp_path, size=1, rights=Rights(tokens)) as (server,):
+    with running(tmp_path, size=1, rights=AccessList(tokens)) as (server,):
         for method, path in (("GET", "backup"), ("PUT", "backup"), ("POST", "snapshot")):
             assert send_http(server, method, f"/v1/{path}").status == 401
             assert send_http(server, method, f"/v1/{path}", Authorization="Bearer 1").status == 403

@@ -12,7 +12,7 @@ import pytest
 import pyraft
 from pyraft import Client, ConfigError, RaftError
 from pyraft.messages import AppendEntriesRequest, AskRequest, RpcHeader
-from pyraft.server import Rights, Server, reload
+from pyraft.server import AccessList, Server, reload
 from pyraft.server.gateway.proposals import VERSION
 from pyraft.server.trust import MemberPortFilter, exposure
 from pyraft.store.codec import pack
@@ -24,7 +24,7 @@ from tests.support.clusters import WAIT_TIMEOUT, Recorder, config, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
-READER = Rights([("dashboard", "read", "certificate")])
+READER = AccessList([("dashboard", "read", "certificate")])
 EXPOSED = "can connect to the member port"
 
 
@@ -76,7 +76,7 @@ def is_member(server, id):
     return server.raft.status().configuration.find(id) is not None
 
 
-@pytest.mark.parametrize("rights", [None, READER, Rights([("dashboard", "admin", "certificate")])])
+@pytest.mark.parametrize("rights", [None, READER, AccessList([("dashboard", "admin", "certificate")])])
 def test_a_certificate_of_the_client_ca_opens_only_the_client_port(
     tmp_path, members, clients, rights, caplog
 ):
@@ -195,7 +195,7 @@ def test_with_a_single_ca_a_client_added_to_the_token_file_is_rejected(tmp_path,
     file = tmp_path / "tokens"
     file.write_text(f"me admin {'0' * 64}\n")
     app = Tls.from_files(*members.issue("host7", "subjectAltName=DNS:app.example"), members.file)
-    with running(tmp_path, 1, tls=members.tls("n1"), rights=Rights.load(file)) as (server,):
+    with running(tmp_path, 1, tls=members.tls("n1"), rights=AccessList.load(file)) as (server,):
         assert member_call(server, app) is grpc.StatusCode.OK
         file.write_text("app.example write certificate\n")
         eventually(
@@ -207,7 +207,7 @@ def test_with_a_single_ca_a_client_added_to_the_token_file_is_rejected(tmp_path,
 def test_a_single_ca_cluster_runs_although_member_certificates_are_listed_as_clients(
     tmp_path, members, shared
 ):
-    rights = Rights([(name, "write", "certificate") for name in ("n1", "n2", "cluster")])
+    rights = AccessList([(name, "write", "certificate") for name in ("n1", "n2", "cluster")])
     own = {id: members.tls(id) for id in ("n1", "n2", "cluster")}
     with (
         running(tmp_path, 2, lambda id: {"tls": own["cluster" if shared else id]}, rights=rights) as servers,

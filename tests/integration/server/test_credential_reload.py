@@ -15,7 +15,7 @@ import pytest
 
 from pyraft.errors import ConfigError
 from pyraft.runtime import ThreadRuntime
-from pyraft.server import App, Authorizer, Gateway, Rights, Server, reload
+from pyraft.server import AccessList, App, Authorizer, Gateway, Server, reload
 from pyraft.transport import Tls
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -65,7 +65,7 @@ def file(tmp_path):
 @pytest.mark.parametrize("serving", [in_server, in_app, in_app_with_gateway])
 def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, file, caplog, serving):
     file.write_text(line("ann", "admin") + line("bob"))
-    with serving(tmp_path, Rights.load(file)) as (server,):
+    with serving(tmp_path, AccessList.load(file)) as (server,):
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 200, 401]
         host, port = server.clients.rsplit(":", 1)
         with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as watch:
@@ -94,7 +94,7 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, fi
 @pytest.mark.parametrize("serving", [in_server, in_app])
 def test_members_that_share_a_list_each_report_a_missing_file_until_it_returns(tmp_path, file, serving):
     before = reload_threads()
-    with serving(tmp_path, Rights.load(file), 2) as servers:
+    with serving(tmp_path, AccessList.load(file), 2) as servers:
         assert len(reload_threads() - before) == 2
         file.unlink()
         eventually(lambda: [len(token_problems(server)) for server in servers] == [1, 1])
@@ -104,8 +104,8 @@ def test_members_that_share_a_list_each_report_a_missing_file_until_it_returns(t
 
 
 def test_apps_on_one_gateway_have_one_thread_for_each_list_with_a_file(tmp_path, file):
-    before, rights = reload_threads(), Rights.load(file)
-    with in_app(tmp_path, Rights([line("ann").split()])) as (member,):
+    before, rights = reload_threads(), AccessList.load(file)
+    with in_app(tmp_path, AccessList([line("ann").split()])) as (member,):
         for each in (rights, rights, None):
             App(member.raft, member.fsm, guard=Authorizer(rights=each), gateway=member.app.gateway)
         assert len(reload_threads() - before) == 1
@@ -116,7 +116,7 @@ def test_apps_on_one_gateway_have_one_thread_for_each_list_with_a_file(tmp_path,
 @pytest.mark.parametrize("ended", ["app", "gateway", "raft"])
 def test_the_thread_ends_with_the_member_but_tokens_can_still_be_revoked(tmp_path, file, ended):
     before = reload_threads()
-    with in_app(tmp_path, Rights.load(file)) as (member,):
+    with in_app(tmp_path, AccessList.load(file)) as (member,):
         (thread,) = reload_threads() - before
         {"app": member.app.close, "gateway": member.app.gateway.close, "raft": member.raft.shutdown}[ended]()
         eventually(lambda: not thread.is_alive())
@@ -126,7 +126,7 @@ def test_the_thread_ends_with_the_member_but_tokens_can_still_be_revoked(tmp_pat
 
 def test_a_second_reloader_does_not_hasten_a_reload_but_learns_of_it(file, monkeypatch):
     monkeypatch.setattr(reload, "_POLL_SECONDS", 3600)
-    rights, changes = Rights.load(file), []
+    rights, changes = AccessList.load(file), []
     reloaders = [reload.CredentialReloader(ThreadRuntime(), rights, None, changes.append) for _ in range(2)]
     replace_text(file, line("bob"))
     for expected in (0, 2, 2):
@@ -138,14 +138,14 @@ def test_a_second_reloader_does_not_hasten_a_reload_but_learns_of_it(file, monke
 
 def test_a_relative_token_file_is_followed_after_a_change_of_directory(file, monkeypatch):
     monkeypatch.chdir(file.parent)
-    rights = Rights.load(file.name)
+    rights = AccessList.load(file.name)
     monkeypatch.chdir("..")
     replace_text(file, line("bob"))
     assert [rights.renew(), rights.renew(), rights.level_of("bob")] == [False, True, 0]
 
 
 def test_a_failed_read_is_retried_although_the_file_is_unchanged(file, monkeypatch):
-    rights = Rights.load(file)
+    rights = AccessList.load(file)
     replace_text(file, line("bob"))
     assert not rights.renew()
     with monkeypatch.context() as patch:
@@ -158,7 +158,7 @@ def test_a_failed_read_is_retried_although_the_file_is_unchanged(file, monkeypat
 def test_unreadable_token_file_is_reloaded_after_chmod(tmp_path, monkeypatch):
     file = tmp_path / "tokens"
     file.write_text(line("ann"))
-    rights = Rights.load(file)
+    rights = AccessList.load(file)
     file.write_text(line("ann") + line("cyd"))
     assert not rights.renew()
     with monkeypatch.context() as patch:
@@ -178,7 +178,7 @@ def test_unreadable_token_file_is_reloaded_after_chmod(tmp_path, monkeypatch):
 def test_token_file_is_read_once_stable_and_an_error_is_raised_once(tmp_path):
     file = tmp_path / "tokens"
     file.write_text(line("ann"))
-    rights = Rights.load(file)
+    rights = AccessList.load(file)
     assert not rights.renew()
     file.write_text(line("ann") + line("cyd"))
     assert not rights.renew()  # the file may still be being written
@@ -199,14 +199,14 @@ def test_token_file_accepts_sha256sum_output(tmp_path, sum_of, rest):
     """This supports ``echo "ann write $(echo secret | sha256sum)" >> tokens``."""
     file = tmp_path / "tokens"
     file.write_text(f"ann write {hashlib.sha256(sum_of).hexdigest()}{rest}\n", newline="")
-    rights = Rights.load(file)
+    rights = AccessList.load(file)
     assert (rights.level_of("secret"), rights.level_of("secre")) == (1, None)
 
 
 def test_csv_token_file_is_rejected_with_the_expected_format(tmp_path):
     (tmp_path / "tokens").write_text("ann;write;" + 64 * "0")
     with pytest.raises(ConfigError, match="line 1: expected three space-separated fields"):
-        Rights.load(tmp_path / "tokens")
+        AccessList.load(tmp_path / "tokens")
 
 
 @pytest.mark.parametrize("has_tokens", [False, True])
@@ -240,7 +240,7 @@ def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
 
     put(first)
     tls = Tls.from_files(live / "cert.pem", live / "key.pem", live / "ca.pem")
-    rights = Rights([("ann", "read", "0" * 64)]) if has_tokens else None
+    rights = AccessList([("ann", "read", "0" * 64)]) if has_tokens else None
     with running(tmp_path, 1, tls=tls, rights=rights) as (server,):
         assert (can_connect(first), can_connect(second)) == (True, False)
         put(second)
@@ -263,7 +263,7 @@ def test_client_certificate_grants_the_rights_listed_for_its_name(tmp_path):
         connection.close()
         return status
 
-    with running(tmp_path / "store", 1, tls=tls, rights=Rights.load(file)) as (server,):
+    with running(tmp_path / "store", 1, tls=tls, rights=AccessList.load(file)) as (server,):
         assert answer("PUT", "/v1/keys/a") == 204
         assert answer("PUT", "/v1/members/n2") == 403
         assert (
@@ -282,5 +282,5 @@ def test_certificate_only_access_list_requires_tls(tmp_path):
             id="n1",
             address="127.0.0.1:0",
             clients="127.0.0.1:0",
-            rights=Rights([("ann", "admin", "certificate")]),
+            rights=AccessList([("ann", "admin", "certificate")]),
         )

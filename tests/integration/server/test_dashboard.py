@@ -17,7 +17,7 @@ from pyraft.cli import main
 from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
 from pyraft.log import Log
-from pyraft.server import Rights
+from pyraft.server import AccessList
 from pyraft.server.gateway.health import assess
 from pyraft.store import commands, extensions, read_answer
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
@@ -56,11 +56,11 @@ def servers(tmp_path):
     with running(tmp_path) as servers:
         leader = leader_of(servers)
         holder, waiter = Client(leader), Client(leader)
-        holder.do(commands.take(MARKUP, 1, b"the holder"))
-        waiter.do(commands.take(MARKUP, 1, MARKUP.encode()))
-        waiter.do(commands.take("q", 0, b"\xff"))
-        holder.do(commands.stock("q", b"1"))
-        holder.do(commands.stock("q", b"2"))
+        holder.do(commands.acquire(MARKUP, 1, b"the holder"))
+        waiter.do(commands.acquire(MARKUP, 1, MARKUP.encode()))
+        waiter.do(commands.acquire("q", 0, b"\xff"))
+        holder.do(commands.enqueue("q", b"1"))
+        holder.do(commands.enqueue("q", b"2"))
         eventually(
             lambda: not any(send_http(one, "GET", "/v1/status").json["wrong"] for one in servers),
             "no member reports a problem",
@@ -102,7 +102,7 @@ def test_every_member_reports_all_members(servers):
 
 
 def test_differing_token_file_is_reported_without_revealing_its_contents(servers, monkeypatch, capsys):
-    others = Rights([("ann", "read", hashlib.sha256(b"new").hexdigest())])
+    others = AccessList([("ann", "read", hashlib.sha256(b"new").hexdigest())])
     monkeypatch.setattr(servers[2], "_rights", others)
     (wrong,) = send_http(servers[0], "GET", "/v1/status").json["wrong"]
     assert wrong.startswith("the tokens of n3 differ from those of n1 and n2")
@@ -169,7 +169,7 @@ def test_overview_of_a_custom_state_machine_omits_store_data(tmp_path):
 
 @pytest.fixture(scope="module")
 def protected(tmp_path_factory):
-    rights = Rights([("ann", "read", hashlib.sha256(b"secret").hexdigest())])
+    rights = AccessList([("ann", "read", hashlib.sha256(b"secret").hexdigest())])
     with running(tmp_path_factory.mktemp("guarded"), 1, rights=rights) as (server,):
         yield server
 

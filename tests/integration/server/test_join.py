@@ -13,7 +13,7 @@ from pyraft.core.replication.append_entries import RequestBuilder
 from pyraft.errors import NotDeliveredError
 from pyraft.futures import RaftFuture
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.server import AccessList, Authorizer, Guard, Rights, Server
+from pyraft.server import AccessList, Authorizer, Server
 from pyraft.server.gateway.membership import JoinHandler
 from pyraft.server.http.messages import Request
 from tests.support.certificates import make_tls
@@ -318,10 +318,6 @@ def test_membership_can_be_changed_through_any_member(tmp_path):
         eventually(lambda: follower.raft.status().configuration.is_voter(id), "the server is a voter again")
 
 
-def test_the_released_names_are_aliases():
-    assert (Guard, Rights) == (Authorizer, AccessList)
-
-
 def test_non_loopback_client_port_requires_authentication(tmp_path):
     for clients in ("0.0.0.0:0", "10.0.0.1:7100", ":7100"):
         with pytest.raises(ConfigError, match="anyone on the network"):
@@ -345,7 +341,7 @@ def test_invalid_authentication_options_are_rejected(tmp_path, options, text):
 
 @pytest.mark.parametrize("hosts", ["db2.example", ["DB2.example:7100", "db3.example"]])
 def test_hosts_may_be_a_single_string_and_include_ports(hosts):
-    guard = Guard(hosts)
+    guard = Authorizer(hosts)
     for host in ("db2.example", "db2.example.:80", "[::1]:7100", "::1", "127.0.0.1:7100"):
         request = Request({"method": "GET", "path": "/", "headers": [(b"host", host.encode())]}, None, None)
         guard.check(request, None)
@@ -362,7 +358,7 @@ def test_advertised_host_name_is_an_allowed_host(tmp_path):
 
 
 def rights(*tokens):
-    return Rights([(name, right, hashlib.sha256(name.encode()).hexdigest()) for name, right in tokens])
+    return AccessList([(name, right, hashlib.sha256(name.encode()).hexdigest()) for name, right in tokens])
 
 
 def test_tokens_grant_their_listed_rights(tmp_path):
@@ -393,7 +389,7 @@ def test_tokens_grant_their_listed_rights(tmp_path):
 @pytest.mark.parametrize("typed", [b"", b"\n"], ids=["printf", "echo"])
 def test_empty_token_is_rejected_even_if_its_hash_is_listed(tmp_path, typed):
     """An unset ``$TOKEN`` yields an empty token both in the token file and in the client's request."""
-    nothing = Rights([("ann", "admin", hashlib.sha256(typed).hexdigest())])
+    nothing = AccessList([("ann", "admin", hashlib.sha256(typed).hexdigest())])
     with running(tmp_path, 1, rights=nothing) as (server,):
         for header in ("Bearer", "Bearer ", "bearer  "):
             answer = send_http(server, "GET", "/v1/keys", Authorization=header)
@@ -404,7 +400,7 @@ def test_empty_token_is_rejected_even_if_its_hash_is_listed(tmp_path, typed):
 @pytest.mark.parametrize("tokens", ["ann", [("ann", "read")], [("ann", "read", b"secret")]])
 def test_malformed_access_list_is_rejected_without_revealing_tokens(tokens):
     with pytest.raises(ConfigError, match=r"\(name, rights, sha256 of the token\)") as raised:
-        Rights(tokens)
+        AccessList(tokens)
     assert "secret" not in str(raised.value)
 
 
@@ -412,11 +408,11 @@ def test_token_file_is_parsed_or_rejected_with_a_reason(tmp_path):
     file = tmp_path / "tokens"
     digest = hashlib.sha256(b"secret").hexdigest()
     file.write_text(f"# who may what\nann read,write {digest.upper()}  # the job\n\n")
-    assert Rights.load(file).level_of("secret") == 1
-    assert Rights.load(file).level_of("Secret") is None
+    assert AccessList.load(file).level_of("secret") == 1
+    assert AccessList.load(file).level_of("Secret") is None
     for encoding in ("utf-8-sig", "utf-16"):  # encodings that Windows editors use
         file.write_text(f"ann write {digest}\r\n", encoding=encoding)
-        assert Rights.load(file).mark == Rights([("ann", "write", digest)]).mark
+        assert AccessList.load(file).mark == AccessList([("ann", "write", digest)]).mark
     for text, why in {
         "": "no client could authenticate",
         "ann read": "line 1",
@@ -425,9 +421,9 @@ def test_token_file_is_parsed_or_rejected_with_a_reason(tmp_path):
     }.items():
         file.write_text(text)
         with pytest.raises(ConfigError, match=why):
-            Rights.load(file)
+            AccessList.load(file)
     with pytest.raises(ConfigError, match="failed to read the token file"):
-        Rights.load(tmp_path / "nothing")
+        AccessList.load(tmp_path / "nothing")
 
 
 @pytest.mark.parametrize(
@@ -437,12 +433,12 @@ def test_token_in_the_wrong_field_is_not_revealed(tmp_path, line):
     """Any client with read access sees the error, and the token becomes valid once the file is fixed."""
     file = tmp_path / "tokens"
     file.write_text(f"# who may what\n{line}\n")
-    for load in (lambda: Rights.load(file), lambda: Rights([line.split()])):
+    for load in (lambda: AccessList.load(file), lambda: AccessList([line.split()])):
         with pytest.raises(ConfigError) as raised:
             load()
         assert "secret" not in str(raised.value)
     with pytest.raises(ConfigError, match="line 2"):
-        Rights.load(file)
+        AccessList.load(file)
 
 
 def test_mutual_tls_rejects_clients_without_a_certificate(tmp_path):

@@ -11,7 +11,7 @@ from threading import Event
 import pytest
 
 from pyraft import FSM, Replicated, command, query
-from pyraft.server import Rights
+from pyraft.server import AccessList
 from pyraft.server.http.messages import MemoryBudget
 from pyraft.store import commands, encode_call, extensions, read_answer
 from pyraft.store.codec import pack, unpack
@@ -73,13 +73,13 @@ def test_commands_are_applied_exactly_once_and_in_order(server):
 def test_response_over_the_memory_budget_is_not_reported_as_a_rejection(server, monkeypatch):
     send_http(server, "DELETE", "/v1/keys/budget")
     session = open_session(server)
-    assert do(server, session, 1, 1, commands.stock("budget", bytes(100_000))).status == 200
-    batch = pack([1, 2, 2, [commands.take("budget")]])
+    assert do(server, session, 1, 1, commands.enqueue("budget", bytes(100_000))).status == 200
+    batch = pack([1, 2, 2, [commands.acquire("budget")]])
     monkeypatch.setattr(server._app, "_budget", MemoryBudget(1000))  # as if other requests held the rest
     assert send_http(server, "POST", "/v1/keys/budget?add=5").body == b"5\n"
     assert send_http(server, "POST", f"/v1/sessions/{session}", batch).status == 504
     monkeypatch.undo()
-    assert len(values(do(server, session, 2, 2, commands.take("budget")))[0][2]) == 100_000
+    assert len(values(do(server, session, 2, 2, commands.acquire("budget")))[0][2]) == 100_000
 
 
 def test_every_member_sends_the_leader_header(servers, server):
@@ -95,7 +95,7 @@ def test_one_request_carries_several_reads(server):
     name = f"r{session}"
     puts = [commands.write({f"{name}/{n}": b"%d" % n}) for n in range(3)]
     one, two, three = values(do(server, session, 1, 1, *puts))
-    ticket, token, _, _ = values(do(server, session, 4, 4, commands.take(name, 1, b"me")))[0]
+    ticket, token, _, _ = values(do(server, session, 4, 4, commands.acquire(name, 1, b"me")))[0]
     assert read(
         server,
         ["get", f"{name}/1"],
@@ -122,7 +122,7 @@ def test_one_request_carries_several_reads(server):
 
 def test_grants_are_returned_only_to_their_own_client(server):
     session = open_session(server, 30.000001)
-    take = commands.take(f"loans{session}", 1)
+    take = commands.acquire(f"loans{session}", 1)
     first, second = [ticket for ticket, *_ in values(do(server, session, 1, 1, take, take))]
     (loan,) = read(server, ["loans", session])[0]
     assert loan[1] == first
@@ -158,8 +158,8 @@ def events(server, session):
 def test_notification_stream_reports_grants_and_session_end(server):
     first, second = open_session(server), open_session(server)
     name = f"news{first}"
-    ((held, _, _, _),) = values(do(server, first, 1, 1, commands.take(name)))
-    values(do(server, second, 1, 1, commands.stock(name, b"job")))
+    ((held, _, _, _),) = values(do(server, first, 1, 1, commands.acquire(name)))
+    values(do(server, second, 1, 1, commands.enqueue(name, b"job")))
     stream = events(server, first)
     loans = []
     while not loans:
@@ -169,7 +169,7 @@ def test_notification_stream_reports_grants_and_session_end(server):
     ]
     waits = events(server, second)
     assert next(waits) == {"whole": True, "loans": []}
-    values(do(server, second, 2, 2, commands.take(name)))
+    values(do(server, second, 2, 2, commands.acquire(name)))
     assert send_http(server, "DELETE", f"/v1/sessions/{first}").status == 204
     assert next(stream) == {"ended": True}
     assert list(stream) == []
@@ -307,7 +307,7 @@ def test_read_only_token_cannot_open_a_session(tmp_path):
     import hashlib
 
     digests = [(right, right, hashlib.sha256(right.encode()).hexdigest()) for right in ("read", "write")]
-    with running(tmp_path, size=1, rights=Rights(digests)) as (server,):
+    with running(tmp_path, size=1, rights=AccessList(digests)) as (server,):
         reads = pack([1, 0.0, 0, [["get", "a"]]])
         for right, allowed in (("read", 403), ("write", 200)):
             asked = {"Authorization": f"Bearer {right}"}

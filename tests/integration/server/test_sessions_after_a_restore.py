@@ -27,14 +27,14 @@ def test_a_lock_stays_held_for_the_ttl_of_its_holder(then, is_in_backup):
     with scenario() as sim:
         holder = Caller(sim, 3 * TTL)
         backup = backup_of(sim)
-        _, token, *_ = holder.do(commands.take("payroll", 1))
+        _, token, *_ = holder.do(commands.acquire("payroll", 1))
         if is_in_backup:
             backup = backup_of(sim)
         restore(sim, backup)
         then(sim, backup)
 
         successor = Caller(sim, LONG)
-        successor.do(commands.take("payroll", 1))
+        successor.do(commands.acquire("payroll", 1))
 
         assert successor.wait_for_grant().token > token
         assert holder.relies_until < sim.cluster.now < holder.relies_until + 2 * TTL
@@ -42,7 +42,7 @@ def test_a_lock_stays_held_for_the_ttl_of_its_holder(then, is_in_backup):
 
 def test_a_lock_that_is_held_in_the_backup_of_another_cluster_stays_held_for_that_ttl():
     with scenario() as sim:
-        Caller(sim, 3 * TTL).do(commands.take("payroll", 1))
+        Caller(sim, 3 * TTL).do(commands.acquire("payroll", 1))
         backup = backup_of(sim)
     with scenario() as sim:
         Caller(sim)  # same session id, but a shorter TTL
@@ -51,7 +51,7 @@ def test_a_lock_that_is_held_in_the_backup_of_another_cluster_stays_held_for_tha
         restore(sim, backup)
 
         successor = Caller(sim, LONG)
-        successor.do(commands.take("payroll", 1))
+        successor.do(commands.acquire("payroll", 1))
         successor.wait_for_grant()
 
         assert sim.cluster.now > restored_at + 3 * TTL
@@ -60,14 +60,14 @@ def test_a_lock_that_is_held_in_the_backup_of_another_cluster_stays_held_for_tha
 def test_the_holder_in_the_backup_does_not_shorten_the_wait_for_a_later_one():
     with scenario() as sim:
         earlier, later = Caller(sim), Caller(sim, 4 * TTL)
-        ticket, *_ = earlier.do(commands.take("payroll", 1))
+        ticket, *_ = earlier.do(commands.acquire("payroll", 1))
         backup = backup_of(sim)
-        earlier.do(commands.back("payroll", ticket))
-        later.do(commands.take("payroll", 1))
+        earlier.do(commands.release("payroll", ticket))
+        later.do(commands.acquire("payroll", 1))
         restore(sim, backup)
 
         successor = Caller(sim, LONG)
-        successor.do(commands.take("payroll", 1))
+        successor.do(commands.acquire("payroll", 1))
         successor.wait_for_grant()
 
         assert sim.cluster.now > later.relies_until
@@ -77,12 +77,12 @@ def test_the_wait_covers_a_waiter_that_a_release_in_flight_may_have_served():
     with scenario() as sim:
         holder, waiter = Caller(sim), Caller(sim, 4 * TTL)
         backup = backup_of(sim)
-        holder.do(commands.take("payroll", 1))
-        waiter.do(commands.take("payroll", 1))
+        holder.do(commands.acquire("payroll", 1))
+        waiter.do(commands.acquire("payroll", 1))
         restore(sim, backup)
 
         successor = Caller(sim, LONG)
-        successor.do(commands.take("payroll", 1))
+        successor.do(commands.acquire("payroll", 1))
         successor.wait_for_grant()
 
         assert sim.cluster.now > waiter.relies_until
@@ -115,12 +115,16 @@ def test_free_permits_and_other_locks_are_granted_at_once():
     with scenario() as sim:
         holder = Caller(sim, LONG)
         backup = backup_of(sim)
-        holder.do(commands.take("pool", 3))
-        holder.do(commands.take("pool", 3))
+        holder.do(commands.acquire("pool", 3))
+        holder.do(commands.acquire("pool", 3))
         restore(sim, backup)
 
         successor = Caller(sim)
-        for command in (commands.take("pool", 3), commands.take("pool", 3), commands.take("other", 1)):
+        for command in (
+            commands.acquire("pool", 3),
+            commands.acquire("pool", 3),
+            commands.acquire("other", 1),
+        ):
             successor.do(command)
 
         assert [grant.shelf for grant in successor.grants] == ["other", "pool"]
@@ -130,21 +134,21 @@ def test_free_permits_and_other_locks_are_granted_at_once():
 def test_an_item_in_progress_is_redelivered_after_the_ttl_and_the_others_at_once(is_in_backup):
     with scenario() as sim:
         worker = Caller(sim)
-        worker.do(commands.stock("mails", b"to ann"))
-        worker.do(commands.stock("mails", b"to bob"))
+        worker.do(commands.enqueue("mails", b"to ann"))
+        worker.do(commands.enqueue("mails", b"to bob"))
         backup = backup_of(sim)
-        ticket, *_ = worker.do(commands.take("mails"))
+        ticket, *_ = worker.do(commands.acquire("mails"))
         restore(sim, backup_of(sim) if is_in_backup else backup)
 
         second, third = Caller(sim, LONG), Caller(sim, LONG)
-        assert second.do(commands.take("mails"))[2] == b"to bob"
-        third.do(commands.take("mails"))
+        assert second.do(commands.acquire("mails"))[2] == b"to bob"
+        third.do(commands.acquire("mails"))
 
         redelivered = third.wait_for_grant()
         assert (redelivered.item, redelivered.attempt) == (b"to ann", 2)
         assert sim.cluster.now > worker.relies_until
         with pytest.raises(SessionEndedError):
-            worker.do(commands.done("mails", ticket))
+            worker.do(commands.ack("mails", ticket))
 
 
 def test_a_session_from_the_backup_is_rejected_at_once_and_its_keys_expire_after_its_ttl():
@@ -184,10 +188,10 @@ def test_a_session_of_another_cluster_with_the_same_id_gets_its_own_ttl():
 def test_all_members_have_the_same_state_afterwards():
     with scenario() as sim:
         holder = Caller(sim, LONG)
-        holder.do(commands.stock("mails", b"to ann"))
-        holder.do(commands.take("mails"))
+        holder.do(commands.enqueue("mails", b"to ann"))
+        holder.do(commands.acquire("mails"))
         backup = backup_of(sim)
-        holder.do(commands.take("payroll", 1))
+        holder.do(commands.acquire("payroll", 1))
         restore(sim, backup)
         sim.cluster.run(TTL)
 
@@ -203,7 +207,7 @@ def test_nothing_changes_if_the_rewritten_backup_cannot_be_stored(monkeypatch):
     with scenario() as sim:
         holder = Caller(sim)
         backup = backup_of(sim)
-        holder.do(commands.take("payroll", 1))
+        holder.do(commands.acquire("payroll", 1))
         snapshot, calls = Store.snapshot, []
 
         def failing_once(store):

@@ -259,7 +259,3 @@ def test_policies_and_functions_reject_invalid_arguments(make, text):
 def test_cluster_accepts_randomly_drawn_faults():
     with SimCluster(servers=3, seed=1, faults=draw_faults(random.Random(1))) as cluster:
         cluster.run(0.5)
-
-
-def test_judge_is_an_alias_of_checker(cluster):
-    assert cluster.judge is cluster.checker

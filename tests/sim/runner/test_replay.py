@@ -90,8 +90,8 @@ def test_shrink_reduces_a_failure_to_a_few_operations(tmp_path, capsys):
     assert f"saved the scenario to {path}" in output
     small = load_scenario(path)
     result = run_scenario(small)
-    assert result.invariant == result.promise == "linearizability"
-    assert result.failure.invariant == result.failure.promise == "linearizability"
+    assert result.invariant == "linearizability"
+    assert result.failure.invariant == "linearizability"
     assert measure_size(small, result)["operations"] < 10
     assert main(["replay", str(path)]) == 1
 

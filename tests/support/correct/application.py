@@ -54,14 +54,12 @@ def draw_first_release(rng, is_sqlite):
     return (version,)
 
 
-def draw_edit(rng, release, may_add_state=True):
+def draw_edit(rng, release):
     """Return a release with changes for which the guide says "Deploy it"."""
     version = release[-1]
     kinds = ["sums", "parameters", "report_fields", "fields", "enum_members"]
     if not version.is_sqlite:
         kinds += ["attributes", "attributes"]
-    if not may_add_state:
-        kinds = [kind for kind in kinds if kind not in ("sums", "attributes")]
     for kind in rng.sample(kinds, 2):
         value = _add_sum(rng, version).sums if kind == "sums" else getattr(version, kind) + 1
         version = version._replace(**{kind: value})

@@ -73,8 +73,8 @@ class Operator:
             self.use()
         self.check_health()
 
-    def deploy_edit(self, may_add_state=True):
-        self._deploy(draw_edit(self.rng, self.release, may_add_state))
+    def deploy_edit(self):
+        self._deploy(draw_edit(self.rng, self.release))
 
     def deploy_class_version(self):
         self._deploy(draw_class_version(self.rng, self.release))

@@ -12,10 +12,10 @@ from tests.unit.store.logs import feed, state_of
 GOOD = {
     commands.write({"a": b"1"}, ["b"], {"a": 0}, True): [1, "write", {"a": b"1"}, ["b"], {"a": 0}, True],
     commands.add("n", -3): [1, "add", "n", -3],
-    commands.stock("mails", b"to ann"): [1, "stock", "mails", b"to ann"],
-    commands.take("door", 1, b"host7"): [1, "take", "door", 1, b"host7"],
-    commands.back("door", 17): [1, "back", "door", 17],
-    commands.done("mails", 17): [1, "done", "mails", 17],
+    commands.enqueue("mails", b"to ann"): [1, "stock", "mails", b"to ann"],
+    commands.acquire("door", 1, b"host7"): [1, "take", "door", 1, b"host7"],
+    commands.release("door", 17): [1, "back", "door", 17],
+    commands.ack("mails", 17): [1, "done", "mails", 17],
 }
 
 
@@ -40,9 +40,9 @@ BAD_CALLS = {
     "a number with thousands of digits": lambda: commands.add("a", 10**5000),
     "a float": lambda: commands.add("a", 0.5),
     "true as a number": lambda: commands.add("a", True),
-    "too many slots": lambda: commands.take("a", 1 << 40),
-    "a long note": lambda: commands.take("a", 1, b"x" * 2000),
-    "no ticket": lambda: commands.back("a", 0),
+    "too many slots": lambda: commands.acquire("a", 1 << 40),
+    "a long note": lambda: commands.acquire("a", 1, b"x" * 2000),
+    "no ticket": lambda: commands.release("a", 0),
     "pairs": lambda: commands.write([("a", b"1")]),
 }
 
@@ -80,7 +80,7 @@ def mangled(command):
 @pytest.mark.parametrize("command", GOOD, ids=lambda command: msgpack.unpackb(command)[1])
 def test_malformed_command_returns_error_and_changes_nothing(command):
     store = Store()
-    feed(store, commands.write({"a": b"1", "b": b"2"}), commands.stock("door", b"x"), first=1)
+    feed(store, commands.write({"a": b"1", "b": b"2"}), commands.enqueue("door", b"x"), first=1)
     before = store.page().entries
 
     for index, data in enumerate(mangled(command), 3):

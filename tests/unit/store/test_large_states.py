@@ -37,7 +37,7 @@ def everything():
     """Return a state with keys, and with ready, delayed and dead items."""
     fsm = Sessions(Store())
     dying = [commands.enqueue("q", b"dead", max_attempts=1)] * COUNT
-    takes = [(commands.take("q"), extensions.do(2, n, n)) for n in range(1, COUNT + 1)]
+    takes = [(commands.acquire("q"), extensions.do(2, n, n)) for n in range(1, COUNT + 1)]
     feed(
         fsm,
         (b"", raise_version(4)),  # The pinned bytes contain the version.

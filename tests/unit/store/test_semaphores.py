@@ -6,7 +6,7 @@ import random
 import pytest
 
 from pyraft import CommandFailedError, ConflictError, StateFullError, Store
-from pyraft.store import Holder, Lending, Loan, commands, read_answer, semaphores
+from pyraft.store import Grant, Holder, SemaphoreInfo, commands, read_answer, semaphores
 from pyraft.store.extensions import do, end_session
 from pyraft.store.internals import StoreCursor, StoreInternals
 from tests.support.sessions import Clients
@@ -21,29 +21,29 @@ def clients():
 def test_lock_is_granted_in_fifo_order(clients):
     ann, bob, cid = clients.open(), clients.open(), clients.open()
 
-    first = clients.send(ann, commands.take("door", 1, b"ann"))
-    second = clients.send(bob, commands.take("door", 1, b"bob"))
-    third = clients.send(cid, commands.take("door", 1, b"cid"))
+    first = clients.send(ann, commands.acquire("door", 1, b"ann"))
+    second = clients.send(bob, commands.acquire("door", 1, b"bob"))
+    third = clients.send(cid, commands.acquire("door", 1, b"cid"))
     assert (first, second, third) == ([4, 4, b"", 1], [5, 0, b"", 0], [6, 0, b"", 0])
     assert clients.store.holders("door") == [Holder(b"ann", 4)]
     assert clients.store.waiting("door") == 2
 
-    assert clients.send(ann, commands.back("door", 4)) is True
-    assert clients.store.loans(bob) == [Loan("door", 5, 7, b"", 2)]
-    assert clients.store.loans(ann) == clients.store.loans(cid) == []
+    assert clients.send(ann, commands.release("door", 4)) is True
+    assert clients.store.grants(bob) == [Grant("door", 5, 7, b"", 2)]
+    assert clients.store.grants(ann) == clients.store.grants(cid) == []
 
 
 def test_busiest_lists_most_contended_semaphores_first(clients):
     ann, bob = clients.open(), clients.open()
     for name in ("free", "busy", "wanted"):
-        clients.send(ann, commands.take(name, 2, b"ann"))
+        clients.send(ann, commands.acquire(name, 2, b"ann"))
     for _ in range(3):
-        clients.send(bob, commands.take("busy", 2, b"bob"))
-    clients.send(bob, commands.stock("queue", b"1"))
+        clients.send(bob, commands.acquire("busy", 2, b"bob"))
+    clients.send(bob, commands.enqueue("queue", b"1"))
 
     busy, *others = clients.store.busiest(most_people=1)
 
-    assert busy == Lending(
+    assert busy == SemaphoreInfo(
         "busy", 2, 0, 2, 2, [semaphores.Requester(ann, b"ann")], [semaphores.Requester(bob, b"bob")]
     )
     assert [(one.shelf, one.slots, one.free, one.lent) for one in others] == [
@@ -57,18 +57,18 @@ def test_busiest_lists_most_contended_semaphores_first(clients):
 def test_lock_is_not_reentrant_within_session(clients):
     ann = clients.open()
 
-    clients.send(ann, commands.take("door", 1))
+    clients.send(ann, commands.acquire("door", 1))
 
-    assert clients.send(ann, commands.take("door", 1))[1] == 0
+    assert clients.send(ann, commands.acquire("door", 1))[1] == 0
 
 
 def test_semaphore_admits_up_to_slots_holders_and_slots_must_match(clients):
     sessions = [clients.open() for _ in range(3)]
 
-    tokens = [clients.send(session, commands.take("pool", 2))[1] for session in sessions]
+    tokens = [clients.send(session, commands.acquire("pool", 2))[1] for session in sessions]
 
     assert [token > 0 for token in tokens] == [True, True, False]
-    for command in (commands.take("pool", 3), commands.take("pool"), commands.stock("pool", b"x")):
+    for command in (commands.acquire("pool", 3), commands.acquire("pool"), commands.enqueue("pool", b"x")):
         with pytest.raises(CommandFailedError, match="a lock with slots=2") as caught:
             clients.send(sessions[0], command)
         assert caught.value.kind == "WrongShelf"
@@ -76,71 +76,73 @@ def test_semaphore_admits_up_to_slots_holders_and_slots_must_match(clients):
 
 def test_ending_session_cancels_its_waits_and_releases_its_grants(clients):
     ann, bob = clients.open(), clients.open()
-    clients.send(ann, commands.take("a", 1))
-    clients.send(ann, commands.take("a", 1))
-    clients.send(bob, commands.take("a", 1))
-    clients.send(bob, commands.take("b", 1))
-    waiting = clients.send(ann, commands.take("b", 1))[0]
+    clients.send(ann, commands.acquire("a", 1))
+    clients.send(ann, commands.acquire("a", 1))
+    clients.send(bob, commands.acquire("a", 1))
+    clients.send(bob, commands.acquire("b", 1))
+    waiting = clients.send(ann, commands.acquire("b", 1))[0]
 
     clients.ask(end_session(ann))
 
-    assert [loan.shelf for loan in clients.store.loans(bob)] == ["a", "b"]
+    assert [loan.shelf for loan in clients.store.grants(bob)] == ["a", "b"]
     assert clients.store.waiting("a") == clients.store.waiting("b") == 0
-    assert clients.send(bob, commands.back("b", waiting)) is False  # another session's ticket, already ended
+    assert (
+        clients.send(bob, commands.release("b", waiting)) is False
+    )  # another session's ticket, already ended
 
 
 def test_unused_lock_is_deleted(clients):
     ann = clients.open()
     empty = clients.store.sizes()
-    ticket, *_ = clients.send(ann, commands.take("door", 1))
-    clients.send(ann, commands.back("door", ticket))
+    ticket, *_ = clients.send(ann, commands.acquire("door", 1))
+    clients.send(ann, commands.release("door", ticket))
 
     assert clients.store.sizes() == empty
-    assert clients.send(ann, commands.take("door", 7))[1] > 0
+    assert clients.send(ann, commands.acquire("door", 7))[1] > 0
 
 
 def test_queue_items_are_delivered_in_order_and_requeued_in_place(clients):
     ann, bob = clients.open(), clients.open()
     for item in (b"one", b"two", b"three"):
-        clients.send(0, commands.stock("mails", item))
-    one = clients.send(ann, commands.take("mails"))
-    two = clients.send(bob, commands.take("mails"))
+        clients.send(0, commands.enqueue("mails", item))
+    one = clients.send(ann, commands.acquire("mails"))
+    two = clients.send(bob, commands.acquire("mails"))
     assert (one[2:], two[2:]) == ([b"one", 1], [b"two", 1])
 
-    assert clients.send(ann, commands.back("mails", one[0])) is True
-    assert clients.send(bob, commands.done("mails", two[0])) is True
-    assert clients.send(bob, commands.done("mails", two[0])) is False
-    assert clients.send(bob, commands.done("mails", one[0])) is False
+    assert clients.send(ann, commands.release("mails", one[0])) is True
+    assert clients.send(bob, commands.ack("mails", two[0])) is True
+    assert clients.send(bob, commands.ack("mails", two[0])) is False
+    assert clients.send(bob, commands.ack("mails", one[0])) is False
 
-    again = clients.send(bob, commands.take("mails"))
+    again = clients.send(bob, commands.acquire("mails"))
     assert again[2:] == [b"one", 2]
     clients.ask(end_session(bob))
-    assert clients.send(ann, commands.take("mails"))[2:] == [b"one", 3]
+    assert clients.send(ann, commands.acquire("mails"))[2:] == [b"one", 3]
 
 
 def test_released_item_is_not_granted_to_the_ending_session(clients):
     ann, bob = clients.open(), clients.open()
-    clients.send(0, commands.stock("mails", b"one"))
+    clients.send(0, commands.enqueue("mails", b"one"))
     for session in (ann, ann, bob):
-        clients.send(session, commands.take("mails"))
+        clients.send(session, commands.acquire("mails"))
 
     clients.ask(end_session(ann))
 
-    assert [loan.attempt for loan in clients.store.loans(bob)] == [2]
+    assert [loan.attempt for loan in clients.store.grants(bob)] == [2]
 
 
 def test_waiter_on_empty_queue_gets_next_item(clients):
     ann = clients.open()
-    ticket = clients.send(ann, commands.take("mails"))[0]
+    ticket = clients.send(ann, commands.acquire("mails"))[0]
 
-    index = clients.send(0, commands.stock("mails", b"one"))
+    index = clients.send(0, commands.enqueue("mails", b"one"))
 
-    assert clients.store.loans(ann) == [Loan("mails", ticket, index, b"one", 1)]
+    assert clients.store.grants(ann) == [Grant("mails", ticket, index, b"one", 1)]
 
 
 def test_acquire_requires_session(clients):
     with pytest.raises(CommandFailedError) as caught:
-        clients.send(0, commands.take("door", 1))
+        clients.send(0, commands.acquire("door", 1))
     assert caught.value.kind == "NeedsSession"
 
 
@@ -148,15 +150,15 @@ def test_ticket_count_is_limited(clients, monkeypatch):
     monkeypatch.setattr("pyraft.store.store.MAX_TICKETS", 3)
     ann = clients.open()
     for _ in range(3):
-        clients.send(ann, commands.take("door", 1))
+        clients.send(ann, commands.acquire("door", 1))
 
     with pytest.raises(StateFullError, match="tickets"):
-        clients.send(ann, commands.take("other", 1))
+        clients.send(ann, commands.acquire("other", 1))
 
 
 def test_state_size_does_not_depend_on_slot_count(clients):
     ann = clients.open()
-    clients.send(ann, commands.take("door", commands.MOST_SLOTS))
+    clients.send(ann, commands.acquire("door", commands.MOST_SLOTS))
 
     assert len(state_of(clients.fsm)) < 300
 
@@ -216,7 +218,7 @@ def test_semaphores_match_reference_model(seed):
         mine = [ticket for ticket, who in owner.items() if who[0] == session]
         if kind < 0.35:
             name = rng.choice(["a", "b", "q"])
-            answer = clients.send(session, commands.take(name, slots.get(name, 0)))
+            answer = clients.send(session, commands.acquire(name, slots.get(name, 0)))
             ticket = clients.index
             assert answer[0] == ticket
             owner[ticket] = (session, name)
@@ -225,14 +227,14 @@ def test_semaphores_match_reference_model(seed):
             else:
                 model.locks.setdefault(name, (slots[name], [], {}))[1].append(ticket)
         elif kind < 0.5:
-            clients.send(0, commands.stock("q", b"%d" % clients.index))
+            clients.send(0, commands.enqueue("q", b"%d" % clients.index))
             model.queue.append((clients.index, b"%d" % (clients.index - 1), 1))
         elif kind < 0.95:
             if not owner:
                 continue
             ticket = rng.choice(mine or list(owner))
             is_done = rng.random() < 0.5
-            (whose, name), make = owner[ticket], commands.done if is_done else commands.back
+            (whose, name), make = owner[ticket], commands.ack if is_done else commands.release
             assert clients.send(session, make(name, ticket)) is (whose == session)
             if whose == session:
                 model.end(name, ticket, is_done)
@@ -250,7 +252,7 @@ def test_semaphores_match_reference_model(seed):
         wanted = model.loans({ticket: whose for ticket, (whose, _) in owner.items()})
         for one in sessions:
             loans = [
-                tuple(loan) if loan.shelf == "q" else tuple(loan)[:3] for loan in clients.store.loans(one)
+                tuple(loan) if loan.shelf == "q" else tuple(loan)[:3] for loan in clients.store.grants(one)
             ]
             assert loans == wanted.get(one, [])
         assert clients.store.sizes().tickets == len(owner)
@@ -260,11 +262,11 @@ def test_state_is_empty_after_all_grants_end():
     clients = Clients()
     session = clients.open()
     for number in range(50):
-        clients.send(0, commands.stock("q", b"x" * number))
-        clients.send(session, commands.take("q"))
-        clients.send(session, commands.take("door", 1))
-    for loan in clients.store.loans(session):
-        clients.send(session, commands.done(loan.shelf, loan.ticket))
+        clients.send(0, commands.enqueue("q", b"x" * number))
+        clients.send(session, commands.acquire("q"))
+        clients.send(session, commands.acquire("door", 1))
+    for loan in clients.store.grants(session):
+        clients.send(session, commands.ack(loan.shelf, loan.ticket))
     clients.ask(end_session(session))
 
     assert clients.store.sizes() == Store().sizes()

@@ -417,10 +417,10 @@ def scripts(rng, clients=3, count=70):
         data = rng.choice(
             [
                 commands.write({rng.choice("abc"): b"%d" % place}, bound=rng.random() < 0.3),
-                commands.take("door", 1),
-                commands.take("q"),
-                commands.stock("q", b"%d" % place),
-                commands.back("door", index - rng.randrange(9)) if index > 10 else b"raise",
+                commands.acquire("door", 1),
+                commands.acquire("q"),
+                commands.enqueue("q", b"%d" % place),
+                commands.release("door", index - rng.randrange(9)) if index > 10 else b"raise",
                 b"junk",
             ]
         )

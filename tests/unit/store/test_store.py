@@ -28,9 +28,9 @@ EVERYTHING = [
     write({"text": b"one"}),
     add("text"),
     b"none",
-    commands.stock("q", b"item"),
-    commands.stock("q", b"other"),
-    commands.take("q"),
+    commands.enqueue("q", b"item"),
+    commands.enqueue("q", b"other"),
+    commands.acquire("q"),
     *(write({f"many/{number * 7 % 50}": b"x"}) for number in range(40)),
 ]
 
@@ -165,7 +165,7 @@ def test_full_store_rejects_only_writes_that_grow_it():
     feed(store, write({"a": b"x" * 800}), first=1)
 
     refused = feed(
-        store, write({"b": b"x"}), write({"a": b"x" * 900}), commands.stock("q", b""), add("n"), first=2
+        store, write({"b": b"x"}), write({"a": b"x" * 900}), commands.enqueue("q", b""), add("n"), first=2
     )
     taken = feed(store, write({"a": b"x" * 700}), write({"b": b"x" * 600}, ["a"]), write({}, ["b"]), first=6)
 
@@ -185,7 +185,7 @@ class Watcher:
         while (changes := store.changes(self.cursor, self.prefix, self.most_bytes)) is not None:
             assert self.cursor is None or changes.index > self.cursor
             self.cursor = changes.index
-            if changes.is_whole:
+            if changes.is_full:
                 self.table = {}
                 self.restarts += 1
             self.table.update(changes.puts)
@@ -222,7 +222,7 @@ def test_lagging_member_returns_no_changes_for_newer_cursor():
 
     assert store.changes(5) is None
     assert store.changes(9) is None
-    assert store.changes(None).is_whole
+    assert store.changes(None).is_full
 
 
 def test_watcher_is_reset_after_restore_of_older_state():
@@ -251,7 +251,7 @@ def test_watcher_is_reset_after_restore_without_later_writes():
     store.restore(io.BytesIO(backup))
     assert not store.reaches(watcher.cursor)
     changes = store.changes(watcher.cursor)
-    assert changes.is_whole
+    assert changes.is_full
     assert (changes.puts["a"].value, changes.index) == (b"old", 4)
     assert store.changes(changes.index) is None
     assert store.changes(9) is None  # a cursor beyond any local index came from a member that is ahead
