@@ -74,7 +74,7 @@ _MIN_SILENCE_SECONDS = 3.0
 _WATCH_IDLE_TIMEOUT = 15.0
 """Seconds of silence after which a watch reconnects. A server sends a keepalive every 5 seconds."""
 _IDENTITY_FIELDS = ("run", "pid", "clients")
-"""The status fields that distinguish two members with the same id. Older servers do not report ``run``."""
+"""The status fields that distinguish two members with the same id."""
 
 EXIT_CODES = {
     **dict.fromkeys((404, 409, 410, 412), NEGATIVE),
@@ -368,10 +368,7 @@ class ClusterClient:
 
         A proxy that forwarded the write and lost the response can return any status and any body.
         """
-        if response.status < 300:
-            is_genuine = is_expected(response)
-        else:
-            is_genuine = response.has_receipt or self._is_from_old_server(endpoint, response)
+        is_genuine = is_expected(response) if response.status < 300 else response.has_receipt
         if not is_genuine:
             raise ExitError(
                 UNKNOWN,
@@ -379,23 +376,6 @@ class ClusterClient:
                 + path_advice(endpoint, response)
                 + _MAY_BE_APPLIED,
             )
-
-    def _is_from_old_server(self, endpoint: Endpoint, response: HttpResponse) -> bool:
-        """Return whether ``response`` is a definite rejection by a server that predates receipts.
-
-        A receipt is the request's nonce, which a server echoes in its errors. A proxy that loses a response
-        returns one of the retryable statuses, so those statuses are never definite without a receipt.
-        """
-        if is_retryable(response) or not {"error"} <= response.details.keys() <= {"error", "found", "leader"}:
-            return False
-        # Probe with a random path. Every version quotes an unknown path in its 404, which identifies a pyraft
-        # server, and only an old version omits the receipt.
-        path = f"/v1/{new_nonce()}"
-        try:
-            probe = self._send(endpoint, HttpRequest("GET", path, wants_receipt=True), CONNECT_SECONDS)
-        except TransportError:
-            return False
-        return [*probe.details] == ["error"] and error_text(probe).endswith(f"{path}'")
 
     @contextmanager
     def download(self, path: str, idle_timeout: float) -> Iterator[ResponseStream]:
@@ -451,7 +431,7 @@ class ClusterClient:
                 if response.status != 307 and not is_retryable(response):
                     return response
                 last_error = error_text(response)
-                # Older members redirect instead of forwarding. If the leader's own address is unusable, keep
+                # A member that has lost leadership redirects. If the leader's own address is unusable, keep
                 # trying this one, because a load balancer may choose the leader next.
                 if response.status == 307:
                     try:

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from ..client.http.transport import HttpRequest, HttpResponse
 from ..config import MAX_MESSAGE_BYTES
-from .cluster import ClusterClient, checked_text, is_safe_in_path, key_target
+from .cluster import ClusterClient, checked_text, key_target
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import confirm, print_bytes, print_json, print_out, print_streaming, print_table, printable
 
@@ -18,32 +18,14 @@ _MAX_VALUE_CHARACTERS = 60
 
 def get(options: Namespace) -> int:
     client, key = ClusterClient(options), _checked_key(options)
-    if is_safe_in_path(key):
-        response = client.request("GET", key_target(key, max_age=options.max_age))
-        value, revision, ttl = response.body, _revision(response), response.headers.get("pyraft-ttl")
-    else:
-        value, revision, ttl = _get_by_prefix(client, key, options.max_age)
+    response = client.request("GET", key_target(key, max_age=options.max_age))
+    value, revision, ttl = response.body, _revision(response), response.headers.get("pyraft-ttl")
     if options.json:
         lifetime = {} if ttl is None else {"ttl": float(ttl)}
         print_json({"key": key, "revision": revision, **_as_json(value), **lifetime})
     else:
         print_bytes(value)
     return SUCCESS
-
-
-def _get_by_prefix(client: ClusterClient, key: str, max_age: float) -> tuple[bytes, int, Any]:
-    """Return the value, revision and remaining TTL of ``key`` without ``?key=``, which older servers ignore.
-
-    A key sorts before all other keys that start with it.
-    """
-    from base64 import b64decode
-
-    page = client.get_json(f"/v1/keys?{urlencode({'prefix': key, 'limit': 1, 'max_age': max_age})}")
-    for entry in page["keys"]:
-        if entry["key"] == key:
-            value = entry["value"].encode() if "value" in entry else b64decode(entry["value_base64"])
-            return value, entry["revision"], entry.get("ttl")
-    raise _not_found(key)
 
 
 def put(options: Namespace) -> int:

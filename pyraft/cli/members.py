@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from .._advice import to_cli_advice
 from ..client.http.transport import Endpoint, HttpResponse
-from .cluster import ClusterClient, RejectedError, checked_text
+from .cluster import ClusterClient, checked_text
 from .exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
 from .output import print_json, print_out, print_safely, print_table, print_wrapped, printable, terminal_width
 
@@ -112,7 +112,7 @@ def _strict_status(client: ClusterClient, cluster: dict[str, Any]) -> dict[str, 
 
 def _print_status(cluster: dict[str, Any]) -> None:
     last_index = max((member.get("last_index", 0) for member in cluster["members"]), default=0)
-    tolerance = cluster.get("failure_tolerance")  # Older servers do not report it.
+    tolerance = cluster["failure_tolerance"]
     has_code = any("code_version" in member for member in cluster["members"])
     print_table(
         (
@@ -142,11 +142,9 @@ def _print_status(cluster: dict[str, Any]) -> None:
         ],
         terminal_width(),
     )
-    # The field "wrong" lists the cluster's problems. Older servers report neither it nor a headline.
-    problems = cluster.get("wrong", ())
+    problems = cluster["wrong"]
     if problems or not cluster["healthy"] or any(member["answers"] is None for member in cluster["members"]):
-        fallback = "the cluster is degraded" if cluster["healthy"] else "the cluster has no leader"
-        print_wrapped(cluster.get("headline", fallback))
+        print_wrapped(cluster["headline"])
     for text in problems:
         print_wrapped(f"- {text}")
     if problems and tolerance is not None and cluster["leader"] is not None:
@@ -199,16 +197,9 @@ def verify(options: Namespace) -> int:
     """
     client = ClusterClient(options)
     path, field = ("/v1/accept-replay", "accepted") if options.accept_replay else ("/v1/verify", "outcome")
-    try:
-        result = client.post_idempotent(
-            path, b"", partial(_decode_object, field), is_write=False, min_timeout=options.timeout
-        )
-    except RejectedError as error:
-        if error.code != NEGATIVE:
-            raise
-        raise ExitError(
-            USAGE, f"{error}. The server may run an older version; list an upgraded member in --servers"
-        ) from error
+    result = client.post_idempotent(
+        path, b"", partial(_decode_object, field), is_write=False, min_timeout=options.timeout
+    )
     if options.json:
         print_json(result)
     elif options.accept_replay:
@@ -238,16 +229,9 @@ def migrate(options: Namespace) -> int:
     # A wrong address must not take as long to fail as a migration may take to run.
     brief = Namespace(**vars(options) | {"timeout": min(options.timeout, _STATUS_SECONDS)})
     cluster = ClusterClient(brief).get_json("/v1/status")
-    try:
-        result = ClusterClient(options).post_idempotent(
-            "/v1/migrate", b"", partial(_decode_object, "class_version"), is_write=True
-        )
-    except RejectedError as error:
-        if older := [m["id"] for m in cluster["members"] if m["answers"] and "holds_migrations" not in m]:
-            raise ExitError(
-                USAGE, f"{error}. The version of pyraft on {', '.join(older)} lacks this command; upgrade it"
-            ) from error
-        raise
+    result = ClusterClient(options).post_idempotent(
+        "/v1/migrate", b"", partial(_decode_object, "class_version"), is_write=True
+    )
     before, after = cluster.get("class_version", 1), result["class_version"]
     if options.json:
         print_json(result)
@@ -320,10 +304,6 @@ def set_voters(options: Namespace) -> int:
             min_timeout=options.timeout or (0.0 if options.dry_run else _SET_SECONDS),
         )
     except ExitError as error:
-        if error.code == USAGE and "method POST is not allowed" in str(error):
-            raise ExitError(
-                USAGE, "the server runs an older version; list an upgraded one in --servers"
-            ) from error
         if error.code != UNKNOWN or "Repeat the request" in str(error):
             raise
         raise ExitError(UNKNOWN, f"{error}. Repeat the command to continue") from error

@@ -94,8 +94,8 @@ def grant_lease(node: NodeContext, request: AppendEntriesRequest) -> int:
 def persist_max_lease(node: NodeContext) -> None:
     """Persist the maximum grant duration before any lease is granted, so that a restart honors the grant.
 
-    If lease reads have been disabled, clear the value once the last grant has expired, because older versions
-    cannot read a record that contains it. Main thread only.
+    If lease reads have been disabled, clear the value once the last grant has expired, so that a restart no longer
+    delays the server's votes. Main thread only.
 
     Raises:
         StorageError: If the write fails. The server must stop.

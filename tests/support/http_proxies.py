@@ -28,7 +28,6 @@ class Proxy:
 
     Attributes:
         forwards_writes: If false, drop writes, which the client cannot distinguish from a lost response.
-        is_old: Whether to strip the receipt parameter, so that the server responds like the first release.
         allows_sessions: If false, reject sessions, so that the CLI cannot retry a write.
     """
 
@@ -36,11 +35,9 @@ class Proxy:
 
     def __init__(self, server):
         self.server, self.writes = server, []
-        self.error, self.forwards_writes, self.is_old = None, True, False
+        self.error, self.forwards_writes = None, True
 
     def respond(self, method, path, body, headers):
-        if self.is_old:
-            path = re.sub(r"receipt=\w+", "", path)
         if path.startswith("/v1/sessions") and not self.allows_sessions:
             return 404, b"", {}
         is_write = method != "GET"

@@ -11,11 +11,10 @@ from ...errors import (
     OutcomeUnknownError,
     RaftError,
     TransportError,
-    UnsupportedProtocolError,
 )
 from ...store.codec import TOO_EARLY
 from ..context import ClientContext
-from ..http.retry import AttemptTimeout, RetryPolicy, error_text, path_advice, response_error
+from ..http.retry import AttemptTimeout, RetryPolicy, error_text, response_error
 from ..http.transport import Endpoint, HttpRequest, HttpResponse
 
 _ATTEMPT_SECONDS = 5.0
@@ -59,11 +58,6 @@ def request_migration(context: ClientContext, deadline: float) -> int:
 
 
 def _rejection(endpoint: Endpoint, response: HttpResponse) -> RaftError:
-    if response.status == 404:
-        return UnsupportedProtocolError(
-            f"{endpoint} runs an older version of pyraft, which cannot migrate on request. Upgrade it"
-            + path_advice(endpoint, response)
-        )
     if response.status == 409:
         return CommandFailedError(TOO_EARLY, error_text(response).removeprefix(f"{TOO_EARLY}: "))
     return response_error(endpoint, response)

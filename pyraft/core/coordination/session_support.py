@@ -6,7 +6,6 @@ from ...configuration import Server
 from ...errors import UnsupportedProtocolError
 from ...fsm import contains_sessions
 from ...futures import RaftFuture
-from ..app_rpc import OlderMemberError
 from ..apply.outcomes import EXCEPTIONS, VALUES
 from ..channel import Channel
 from ..context import NodeContext
@@ -33,20 +32,7 @@ class SessionSupport:
         peer = self._peer(member)
         seconds = _PLAIN_TIMEOUT if self._has_plain_scheme(member) else _TIMEOUT
         call = self.channel.send(member, {}, seconds + (0.0 if peer is None else 2 * peer.round_trip_s))
-
-        def decide(_: object) -> None:
-            node, peer = self._node, self._peer(member)
-            if peer is None or not isinstance(call.exception(), OlderMemberError):
-                future.try_set_result(self._reports_lack(call))
-                return
-            # In every release that reports a scheme, ``Sessions`` compares results. The known scheme may be
-            # missing or stale, because the member may have started since the last comparison.
-            peer.refresh_scheme(
-                node.runtime.now() + _PLAIN_TIMEOUT,
-                lambda: node.notifier.resolve(future, self._has_plain_scheme(member)),
-            )
-
-        call.add_done_callback(decide)
+        call.add_done_callback(lambda _: future.try_set_result(self._reports_lack(call)))
         return future
 
     def find_members_with_sessions(self) -> list[str]:

@@ -199,9 +199,9 @@ class PeerComparison:
         self._inherited = 0 if replication.leadership.is_readable else node.state.log.last.index
         self._has_compared = bool(node.fsm.applied.outcomes.compared)
 
-    def request(self, now: float, is_due: bool = False) -> bytes:
+    def request(self, now: float) -> bytes:
         """Return the request for the next heartbeat, or nothing if none is due."""
-        is_due = is_due or now >= self._next_at or now < self._replication.awaited_until
+        is_due = now >= self._next_at or now < self._replication.awaited_until
         if not is_due and self._suspect is None and not self._check.disputes:
             return b""
         self._raise_required_index(now)

@@ -161,8 +161,8 @@ def _availability(
     is_member = any(member["id"] == local_id for member in members)
     own_report = {"id": local_id, "problems": own_problems, "unreachable": own_unreachable or {}}
     reports = [
-        *_reported_problems(None, [] if is_member else [own_report], members),
-        *_reported_problems(leader, responding, members),
+        *_reported_problems(None, [] if is_member else [own_report]),
+        *_reported_problems(leader, responding),
     ]
     unreachable = {report.unreachable for report in reports}
     max_lag = max(_MAX_LAG, 2 * rate)
@@ -211,7 +211,7 @@ def _availability(
         headline += " and the only member"
     health = Health(DEGRADED if problems else HEALTHY, headline, problems, str(leader["id"]), term, degraded)
     # A voter may respond to this server and still not accept the leader's entries. Only the leader knows, but
-    # older versions and hashicorp/raft do not report it.
+    # hashicorp/raft does not report it.
     tolerance, reported = reachable + unknown - quorum, leader.get("failure_tolerance")
     return replace(health, failure_tolerance=tolerance if reported is None else min(tolerance, reported))
 
@@ -249,15 +249,13 @@ def _no_leader_headline(responding: Iterable[MemberReport]) -> str:
     return "No leader: commands wait until the election completes"
 
 
-def _reported_problems(
-    leader: MemberReport | None, responding: Sequence[MemberReport], members: Sequence[MemberReport]
-) -> list[_Report]:
+def _reported_problems(leader: MemberReport | None, responding: Sequence[MemberReport]) -> list[_Report]:
     """Return the members' own problem reports, the leader's first, merging those that several members share."""
     reporters = sorted(responding, key=lambda member: member is not leader)
     merged: dict[str, tuple[_Report, list[str]]] = {}
     for reporter in reporters:
         for text in reporter.get("problems", ()):
-            report = _Report(text, _unreachable_peer(reporter, text, members))
+            report = _Report(text, _unreachable_peer(reporter, text))
             merged.setdefault(_without_durations(text), (report, []))[1].append(display_name(reporter["id"]))
     return [report._replace(text=f"{', '.join(ids)}: {report.text}") for report, ids in merged.values()]
 
@@ -267,17 +265,10 @@ def _without_durations(text: str) -> str:
     return re.sub(r"\d+ s\b", "", text)
 
 
-def _unreachable_peer(reporter: MemberReport, text: str, members: Sequence[MemberReport]) -> str | None:
+def _unreachable_peer(reporter: MemberReport, text: str) -> str | None:
     """Return the id of the peer that the problem ``text`` reports as unreachable, or None."""
-    if "unreachable" in reporter:
-        problem = _without_durations(text)
-        ids = (id for id, entry in reporter["unreachable"].items() if _without_durations(entry) == problem)
-    else:  # Older versions send only the text, with this phrase.
-        ids = (
-            member["id"]
-            for member in members
-            if f"{display_name(member['id'])} at {display_name(member['address'])} is missing" in text
-        )
+    problem, unreachable = _without_durations(text), reporter.get("unreachable", {})
+    ids = (id for id, entry in unreachable.items() if _without_durations(entry) == problem)
     return next(ids, None)
 
 

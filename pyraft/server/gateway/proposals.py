@@ -232,16 +232,6 @@ class PendingProposal(Pending):
 
     def finish(self, outcome: ProposalOutcome) -> None:
         """Complete the future with the outcome's result or error."""
-        if type(self.proposal) is Migrate and outcome == (INVALID, UNKNOWN_PROPOSAL):
-            text = "the leader runs an older version of pyraft, which cannot migrate on request. Upgrade it"
-            self.future.try_set_exception(UnsupportedProtocolError(text))
-            return
-        if type(self.proposal) is StoreCommand and outcome == (INVALID, UNKNOWN_PROPOSAL):
-            outcome = ProposalOutcome(
-                INVALID,
-                f"{STORE_DISABLED}; to enable them, upgrade pyraft on the leader and start every member "
-                "with store=True (pyraft serve --store)",
-            )
         try:
             result = outcome.result()
             self.future.try_set_result(result if self.convert is None else self.convert(result))

@@ -103,11 +103,6 @@ class RpcType:
         return self.number > 4
 
     @property
-    def is_newer(self) -> bool:
-        """Whether this RPC is an extension that earlier versions of pyraft do not implement either."""
-        return self.number >= 0x72
-
-    @property
     def may_be_unsupported(self) -> bool:
         """Whether some Go servers close the connection on this RPC. Pre-vote was added in hashicorp/raft 1.7."""
         return self.number >= 4

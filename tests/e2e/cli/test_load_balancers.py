@@ -116,11 +116,9 @@ class LosingProxy(Proxy):
         return super().respond(method, path, body, headers)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_write_whose_response_is_lost_is_applied_once_and_succeeds(follower, is_old, capsys):
-    key = f"lost/{is_old}"
+def test_a_write_whose_response_is_lost_is_applied_once_and_succeeds(follower, capsys):
+    key = "lost/once"
     with LosingProxy(follower).running() as proxy:
-        proxy.is_old = is_old
         for arguments in (["put", key, "1", "--expect", "0"], ["add", key], ["delete", key]):
             statuses = (200, 307, 401, 410, 502, 503)
             proxy.errors = iter((status, BODIES["gateway"]) for status in statuses)
@@ -263,8 +261,6 @@ class Balancer(Proxy):
 
     def respond(self, method, path, body, headers):
         self.server = next(self.targets)
-        if self.is_old:
-            path = path.replace("forward=true", "")
         return super().respond(method, path, body, headers)
 
 
@@ -284,14 +280,6 @@ def file(servers, leader, tmp_path, monkeypatch):
 def test_restore_through_a_balancer_that_never_chooses_the_leader(leader, follower, file):
     with Proxy(follower).running() as proxy:
         assert (proxy.run("restore", str(file), "--yes"), len(proxy.writes)) == (0, 1)
-    assert value_of(leader, "colour") == b"red"
-
-
-def test_restore_through_a_balancer_is_retried_until_it_reaches_an_old_leader(leader, follower, file):
-    with Balancer(follower).running() as balancer:
-        balancer.is_old = True
-        balancer.targets = (leader if len(balancer.writes) >= 2 else follower for _ in itertools.count())
-        assert (balancer.run("restore", str(file), "--yes"), len(balancer.writes)) == (0, 3)
     assert value_of(leader, "colour") == b"red"
 
 

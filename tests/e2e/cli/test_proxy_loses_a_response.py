@@ -66,20 +66,13 @@ def test_every_write_is_sent_once(proxy, arguments, tmp_path, monkeypatch, capsy
 
 
 @pytest.mark.parametrize("allows_sessions", [False, True])
-@pytest.mark.parametrize("is_old", [False, True])
-def test_the_servers_own_rejections_keep_their_exit_codes(proxy, is_old, allows_sessions):
-    proxy.is_old, proxy.allows_sessions = is_old, allows_sessions
+def test_the_servers_own_rejections_keep_their_exit_codes(proxy, allows_sessions):
+    proxy.allows_sessions = allows_sessions
     assert proxy.run("put", "taken", "y", "--expect", "0") == 1
     assert proxy.run("delete", "missing") == 1
     assert proxy.run("add", "taken") == 1
     assert proxy.run("put", "short", "y", "--ttl", "0.001") == 2
     assert proxy.run("put", "free", "y") == 0
-
-
-@pytest.mark.parametrize("status", [408, 429, 503])
-def test_a_write_to_an_old_server_is_not_repeated_either(proxy, status):
-    proxy.is_old, proxy.error = True, (status, BODIES["imitation"])
-    assert (proxy.run("add", "old"), len(proxy.writes)) == (4, 1)
 
 
 def test_a_server_with_too_many_connections_proves_that_it_rejected_the_write(server, monkeypatch, capsys):

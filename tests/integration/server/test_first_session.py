@@ -1,15 +1,13 @@
 """Clusters in which only some members have ``Sessions``."""
 
 import threading
-from math import inf
 
 import pytest
 
-from pyraft import FSM, ConfigError, NotAppliedError, TransportError
-from pyraft.core.replication import heartbeat
+from pyraft import FSM, ConfigError, NotAppliedError
 from pyraft.server import Gateway
 from pyraft.store import Sessions, Store, commands
-from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Cluster, config, eventually
 
 PUT = commands.write({"colour": b"red"})
 
@@ -113,47 +111,6 @@ def test_the_refusal_ends_with_its_evidence(mixed, change):
     if change == "hidden":
         mixed.serve("n3", mixed.members["n3"].fsm.inner)
     assert mixed.open_session()
-
-
-def restart_as_older_member(mixed, monkeypatch, fsm, failures=0):
-    """Restart n3 without the channel, and without a periodic comparison. Return the requested comparisons."""
-    compared, ask_peer = [], heartbeat.ask_peer
-
-    def ask(transport, peer, request, *arguments):
-        if peer.id == "n3" and request.outcomes:
-            compared.append(request)
-            if len(compared) <= failures:
-                raise TransportError("the connection is broken")
-        return ask_peer(transport, peer, request, *arguments)
-
-    never = property(lambda _: inf, lambda *_: None)
-    monkeypatch.setattr(heartbeat.PeerComparison, "_next_at", never, raising=False)
-    mixed.replace("n3", fsm)
-    node = mixed.members["n3"].raft._node
-    node.session_support.channel.prefix = "unknown"
-    monkeypatch.setattr(heartbeat, "ask_peer", ask)
-    return compared
-
-
-@pytest.mark.parametrize("failures", [0, 2])
-def test_an_older_member_is_judged_by_a_heartbeat_after_its_restart(mixed, monkeypatch, failures):
-    restart_as_older_member(mixed, monkeypatch, Recorder(), failures)
-    with pytest.raises(ConfigError, match="on n3 has no sessions"):
-        mixed.open_session()
-    restart_as_older_member(mixed, monkeypatch, with_sessions())
-    assert mixed.open_session()
-
-
-@pytest.mark.parametrize("ending", ["timeout", "removal"])
-def test_the_first_session_stops_waiting_for_failing_heartbeats(mixed, monkeypatch, ending):
-    seconds = 0.1 if ending == "timeout" else 3600
-    monkeypatch.setattr("pyraft.core.coordination.session_support._PLAIN_TIMEOUT", seconds)
-    compared = restart_as_older_member(mixed, monkeypatch, with_sessions(), failures=inf)
-    opened = mixed.gateways["n1"].open_session(600)
-    eventually(lambda: compared, "a heartbeat has failed")
-    if ending == "removal":
-        mixed.members["n1"].raft.remove_server("n3").result(WAIT_TIMEOUT)
-    assert opened.result(WAIT_TIMEOUT).id
 
 
 def test_a_member_that_never_responds_delays_the_first_session_but_reorders_nothing(mixed, monkeypatch):

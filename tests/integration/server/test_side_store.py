@@ -7,7 +7,6 @@ import pytest
 
 from pyraft import (
     Client,
-    CommandFailedError,
     ConfigError,
     NotAppliedError,
     OutcomeUnknownError,
@@ -17,8 +16,6 @@ from pyraft import (
 )
 from pyraft.cli.main import main
 from pyraft.server import Server
-from pyraft.server.gateway import gateway as gateway_module
-from pyraft.server.gateway import sessions
 from pyraft.store import commands, encode_call
 from pyraft.testing import Violation
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
@@ -87,17 +84,6 @@ def test_first_leader_does_not_enable_the_store_without_a_quorum_that_supports_i
         sim.wait(sim.gateway().apply_to_store(PUT))
 
 
-def test_follower_does_not_take_a_silent_first_leader_for_a_member_that_has_not_started():
-    sim = Deployment(store=True)
-    with sim.cluster as cluster:
-        cluster.leader()  # It has no gateway, so it may run a release that would stop at a typed call.
-        cluster.run(1)
-        gateway, _ = map(sim.gateway, followers(sim))
-
-        with pytest.raises(CommandFailedError, match=f"ClusterVersionTooLow.*{cluster.leader().id}"):
-            sim.wait(gateway.apply(encode_call(Shop.place, TEA), timeout=2))
-
-
 @pytest.mark.usefixtures("upgraded_cluster")
 def test_member_without_the_store_does_not_hold_back_the_cluster_version():
     sim = Deployment(store=True)
@@ -115,21 +101,6 @@ def test_member_without_the_store_does_not_hold_back_the_cluster_version():
         assert [
             (server.fsm.cluster_version, server.fsm.is_store_enabled) for server in cluster.servers.values()
         ] == [(3, False)] * 3
-
-
-def test_leader_of_an_earlier_release_is_named_as_the_reason_for_a_failed_write(monkeypatch):
-    decode = gateway_module.decode_proposal
-    monkeypatch.setattr(
-        gateway_module, "decode_proposal", lambda fields: decode([] if fields[0] == "store" else fields)
-    )
-    sim = Deployment()
-    with sim.cluster as cluster:
-        cluster.leader()
-        follower = followers(sim)[0]
-        restart(sim, follower, store=True)
-
-        with pytest.raises(UnsupportedProtocolError, match="upgrade pyraft on the leader"):
-            sim.wait(sim.gateway(follower).apply_to_store(PUT))
 
 
 def test_established_cluster_waits_for_a_member_that_is_down():
@@ -248,22 +219,6 @@ def test_sqlite_cluster_switches_the_store_on_and_keeps_it_across_restarts_and_a
         with serve(store=True):
             assert (client.get("a").result().value, client.call(Orders.items).result()) == (b"1", ["tea"])
             client.close()
-
-
-@pytest.mark.slow
-def test_leader_of_an_earlier_release_fails_only_the_store_commands(tmp_path, monkeypatch):
-    decode = sessions._decode_command
-    monkeypatch.setattr(
-        sessions, "_decode_command", lambda field: decode(field if type(field) is bytes else [])
-    )
-    with (
-        running(tmp_path, size=1, fsm=Orders()) as (server,),
-        Client(server.clients, timeout=WAIT_TIMEOUT) as client,
-    ):
-        first, put, last = client.apply(b"tea"), client.put("a", b"1"), client.apply(b"cake")
-        with pytest.raises(UnsupportedProtocolError, match="without keys, locks or queues"):
-            put.result()
-        assert (first.result(), last.result()) == (1, 2)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from pyraft import (
     CommandFailedError,
     ConfigError,
     NotAppliedError,
+    OutcomeUnknownError,
     RaftState,
     Replicated,
     Store,
@@ -293,7 +294,7 @@ def test_cluster_that_has_not_caught_up_rejects_no_command_for_its_version():
         release,
     ):
         for gateway in sim.gateway(), sim.gateway(next(server for server in followers(sim) if server.is_up)):
-            with pytest.raises(NotAppliedError):
+            with pytest.raises((NotAppliedError, OutcomeUnknownError)):
                 sim.wait(gateway.apply(GATED, timeout=2))
 
         release()

@@ -397,15 +397,6 @@ def test_unsupported_rpcs_are_not_sent_repeatedly_to_a_go_server(make, go_server
     assert ask() == 12
 
 
-def test_older_server_without_ask_rpc_still_gets_read_index_requests(make):
-    client, peer = make(), peer_of(make(Answering()))
-    for _ in range(2):
-        client._connect(peer).record_close(wire.rpc_type(AskRequest(HEADER, "b")))
-    with pytest.raises(UnsupportedProtocolError, match="according to earlier attempts"):
-        client.call(peer, AskRequest(HEADER, "b", b"?"), 10)
-    assert not client._connect(peer).is_unsupported(wire.rpc_type(READ_INDEX))
-
-
 def test_ask_request_is_not_resent_after_the_connection_breaks(make):
     asked = []
 

@@ -17,13 +17,6 @@ def test_cursor_round_trips(index, history):
     assert checked_cursor(text) == text
 
 
-def test_older_server_reads_cursor_as_future_index():
-    text = encode_cursor(Cursor(7, short_history(1)))
-    assert text.isdecimal()
-    assert len(text) <= 19
-    assert int(text) > 10**12
-
-
 def test_plain_index_is_a_valid_cursor():
     assert decode_cursor("4711") == Cursor(4711)
     assert encode_cursor(Cursor(10**12, 1)) == "1000000000000"  # too large to include a history

@@ -274,22 +274,6 @@ def test_no_part_follows_the_timeout(start, echo, monkeypatch):
     assert (len(transport.sent), echo.ran) == (2, [])
 
 
-def test_older_peer_gets_the_whole_frame(start, echo):
-    transport, older = start(), start(None)
-
-    def link(data):
-        messages, fields = decode_frame(data)
-        known = {name.decode(): fields[name] for name in (b"ID", b"TimeoutMs") if name in fields}
-        return older.handler(encode_frame(messages, **known))
-
-    transport.link = link
-    with pytest.raises(TransportError, match=r"does not accept parts: .*too large.* Upgrade the peer"):
-        ask(transport)
-    assert not echo.ran
-    transport.carry = lambda data: data
-    assert ask(transport) == LARGE
-
-
 @pytest.mark.parametrize("bound", ["_MAX_HELD_BYTES", "_MAX_HELD_FRAMES"])
 def test_least_recently_used_frame_is_discarded(start, monkeypatch, bound):
     monkeypatch.setattr(parts, bound, 2)
