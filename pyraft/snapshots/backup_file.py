@@ -22,11 +22,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeAlias, cast
 
+from fastcrc.crc64 import xz as crc64
+
 from ..configuration import Configuration, Server, Suffrage, check_configuration
 from ..errors import ConfigError, RaftError, SnapshotFailedError
 from ..runtime.fs import sync_directory, sync_file
 from ..runtime.process import IS_UNIX
-from ._crc64 import crc64
 from .base import SnapshotMeta
 
 if TYPE_CHECKING:

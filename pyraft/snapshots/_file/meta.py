@@ -20,10 +20,11 @@ from io import FileIO
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fastcrc.crc64 import xz as crc64
+
 from ...configuration import Configuration, Server, Suffrage
 from ...errors import REJOIN, CorruptStoreError
 from ...runtime.fs import disk_errors, sync_directory
-from .._crc64 import crc64
 from ..base import SnapshotMeta
 
 MAX_META_BYTES = 64 << 20

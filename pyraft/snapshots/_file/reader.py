@@ -14,9 +14,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO
 
+from fastcrc.crc64 import xz as crc64
+
 from ...errors import CorruptStoreError
 from ...runtime.fs import disk_errors
-from .._crc64 import crc64
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

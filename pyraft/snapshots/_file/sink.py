@@ -11,9 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
+from fastcrc.crc64 import xz as crc64
+
 from ...errors import RaftError, StorageError, StoreFullError
 from ...runtime.fs import DISK_FULL, sync_directory, sync_file
-from .._crc64 import crc64
 from ..base import SnapshotMeta, SnapshotSink
 from .meta import META, REMEDY, STATE, drop, encode_meta, open_file, temporary_path
 from .reader import PIECE_BYTES, ExpectedFile, open_checked

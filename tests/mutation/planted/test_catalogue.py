@@ -27,14 +27,16 @@ def test_mutant_applies_and_has_no_stale_references(mutant):
 
 
 def test_real_bug_is_caught_and_a_harmless_mutant_is_not():
-    tests = ("tests/unit/snapshots/test_crc64.py",)
-    file, before = "snapshots/_crc64.py", "from __future__ import annotations\n"
+    tests = ("tests/unit/runtime/test_durations.py",)
+    file, before = "runtime/durations.py", "from __future__ import annotations\n"
     harmless = Mutant("harmless", file, before, before + "\n", "nothing")
-    wrong = Mutant("wrong", file, "return register ^ _ONES", "return register", "the standard's last step")
+    wrong = Mutant(
+        "wrong", file, "return value.total_seconds()", "return value.days", "a timedelta counts seconds"
+    )
     broken = Mutant("broken", file, before, before + "raise ValueError()\n", "nothing")
 
     assert find_failing_test(harmless, tests) == ""
-    assert "tests/unit/snapshots/test_crc64.py::" in find_failing_test(wrong, tests)
+    assert "tests/unit/runtime/test_durations.py::" in find_failing_test(wrong, tests)
     with pytest.raises(RuntimeError, match="pytest could not run"):
         find_failing_test(broken, tests)
 
@@ -44,13 +46,13 @@ def test_real_bug_is_caught_and_a_harmless_mutant_is_not():
     ("after", "error"),
     [
         ("from pyraft.moved import ones", "ModuleNotFoundError"),
-        ("return register ^ _RENAMED", "NameError"),
-        ("return register.renamed", "AttributeError"),
+        ("return _RENAMED", "NameError"),
+        ("return value.renamed", "AttributeError"),
     ],
 )
 def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(after, error, monkeypatch, capsys):
-    bug = ("stale", "snapshots/_crc64.py", "return register ^ _ONES", after)
-    suite = Suite("checksums", ("tests/unit/snapshots/test_crc64.py",), (bug,))
+    bug = ("stale", "runtime/durations.py", "return value.total_seconds()", after)
+    suite = Suite("durations", ("tests/unit/runtime/test_durations.py",), (bug,))
     monkeypatch.setattr("tests.mutation.planted.__main__.SUITES", [suite])
 
     assert main([]) == 1

@@ -5,10 +5,10 @@ import json
 from pathlib import Path
 
 import pytest
+from fastcrc import crc64
 
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.snapshots import SnapshotMeta
-from pyraft.snapshots._crc64 import crc64_by_table
 from pyraft.snapshots._file.meta import decode_meta, encode_meta
 from tests.unit.snapshots.helpers import without_meta_crc
 
@@ -65,7 +65,7 @@ def test_meta_is_one_line_in_go_field_order():
         b'"Configuration":{"Servers":[{"Suffrage":0,"ID":"n1","Address":"a1"}]},'
         b'"ConfigurationIndex":2,"Size":11,"CRC":"UwN+ze8jUto="'
     )
-    crc = base64.b64encode(crc64_by_table(text).to_bytes(8, "big"))
+    crc = base64.b64encode(crc64.xz(text).to_bytes(8, "big"))
     assert encode_meta(meta, 0x53037ECDEF2352DA) == text + b',"MetaCRC":"' + crc + b'"}\n'
 
 
