@@ -15,14 +15,16 @@ from pyraft.store.domain.machine import manifest_of
 from tests.released.make_server_data import APPLICATIONS, ROUNDS, TIMEOUT, ZONES, make_server
 from tests.released.make_store_data import apply
 from tests.support.ports import free_addresses
-from tests.support.releases import releases_since
 
 pytestmark = pytest.mark.version_dependent
 
 RELEASES = {
+    **{
+        path.name.partition(".")[0]: list(APPLICATIONS)
+        for path in sorted(Path(__file__).parent.glob("data/server/*"))
+    },
     "f95b1a6c": ["sqlite", "replicated", "queues"],
     "25136759": ["sqlite", "replicated", "queues"],
-    **{commit: list(APPLICATIONS) for commit in releases_since("f52ef072")},
 }
 
 

@@ -26,13 +26,6 @@ PREVIOUS = "c4f5c1db"
 _SHARED = "RELEASES_FOLDER"
 
 
-def releases_since(commit):
-    """Return ``commit`` and the commits of all later releases, from the headings of the changelog."""
-    changelog = (PROJECT / "CHANGELOG.md").read_text(encoding="utf-8")
-    oldest_first = re.findall(r"^## .* - `(\w+)`$", changelog, re.MULTILINE)[::-1]
-    return oldest_first[oldest_first.index(commit) :]
-
-
 def shared_folder():
     """Return a temporary folder that this process shares with those that it starts later, such as pytest's workers."""
     if not os.path.isdir(os.environ.get(_SHARED, "")):

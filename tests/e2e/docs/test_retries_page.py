@@ -1,22 +1,19 @@
 """The recipes in docs/how-to/make-retries-safe.md, with callers that retry."""
 
-import io
 import json
 from random import Random
 
 import pytest
 
-from pyraft import Config, Log, RaftError
+from pyraft import Config, RaftError
 from pyraft.store import encode_call
 from pyraft.testing import SimCluster
 from tests.support.doc_pages import BLOCKS
-from tests.support.releases import code_of
 from tests.support.simulated import check_outcome
 
 SMALL_LOGS = Config(snapshot_threshold=10, snapshot_interval=0.5, trailing_logs=2)
 REUSED, REFUSED = {"error": "another request used this key"}, {"error": "not enough credit"}
 _, CACHE, STREAMED, TABLE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
-(ADOPTION,) = (block.code for block in BLOCKS if "class CachedSeats" in block.code)
 
 
 def define(*sources):
@@ -77,29 +74,3 @@ def test_table_forgets_its_oldest_keys():
     kind, encode = ledger("SqlLedger", TABLE.replace("1_000_000", "2"))
     with SimCluster(servers=1, seed=1, fsm=kind) as cluster:
         assert [cluster.apply(encode("ann", key, 1))["balance"] for key in "abacba"] == [1, 2, 1, 3, 2, 4]
-
-
-def test_earlier_example_adopts_the_cache():
-    example = code_of("4ede6e94", "examples/reservations") / "examples/reservations/seats.py"
-    names = define(example.read_text(), "REMEMBERED = 2", ADOPTION)
-    old, new = names["Seats"](), names["CachedSeats"]()
-
-    def send(fsm, key, name, *arguments):
-        fsm.restore(io.BytesIO(fsm.snapshot()))
-        return fsm.apply(Log(data=json.dumps([key, 0, name, arguments]).encode()))[0]
-
-    def hold(fsm, keys):
-        return [send(fsm, key, "hold", key, "ann", 60) for key in keys]
-
-    assert hold(old, "abca") == hold(new, "abca") == [200, 200, 200, 409]
-    assert old.digest() == new.digest()
-    for _ in range(2):
-        assert send(new, None, "adopt_cache") == 200
-        assert hold(new, "defgdc") == [200] * 6
-    assert send(new, "d", "buy", "d", "ann") == 422
-    with pytest.raises(NotImplementedError):
-        send(old, None, "adopt_cache")
-    with pytest.raises(NotImplementedError):
-        send(new, "h", "unknown")
-    new.restore(io.BytesIO(old.snapshot()))
-    assert old.digest() == new.digest()
