@@ -49,7 +49,7 @@ from ..errors import ConfigError, NotDeliveredError, OutcomeUnknownError, Transp
 from ..runtime import ThreadRuntime
 from ..runtime.resolver import Resolver
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
-from .output import print_safely, printable, strip_quotes
+from .output import print_safely, printable, strip_argument, strip_quotes
 
 if TYPE_CHECKING:
     import ssl
@@ -664,8 +664,7 @@ def read_token(options: Namespace) -> str | None:
     Raises:
         ExitError: The token contains invalid characters.
     """
-    # A token that was read from a file may have a byte order mark and a trailing newline.
-    token: str = (options.token or "").strip("\ufeff \t\r\n")
+    token = strip_argument(options.token or "")
     if not (token.isascii() and token.isprintable()):
         # The message omits the value, because it is a secret.
         raise ExitError(USAGE, "the token must consist of printable ASCII characters")

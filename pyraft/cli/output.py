@@ -87,12 +87,17 @@ def printable(text: str) -> str:
     return text if text.isprintable() else ascii(text)[1:-1]
 
 
+def strip_argument(text: str) -> str:
+    """Decode an argument as the text file that it may come from, as in ``"$(cat FILE)"``, and strip it."""
+    return text.encode("utf-8", "surrogateescape").decode("utf-8-sig", "surrogateescape").strip(" \t\r\n")
+
+
 def strip_quotes(text: str) -> str:
-    """Strip whitespace, a Windows byte order mark and enclosing quotes.
+    """Apply ``strip_argument``, and remove enclosing quotes.
 
     ``docker --env-file`` leaves such quotes in values.
     """
-    text = text.strip("\ufeff \t\r\n")
+    text = strip_argument(text)
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
 
 

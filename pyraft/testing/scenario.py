@@ -30,6 +30,7 @@ from ..config import Config
 from ..errors import ConfigError
 from ..fsm import FSM
 from ..runtime.limits import Limits
+from ..runtime.text_files import decode_text
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
 from .faults.aimed.ambush import Ambush
@@ -340,8 +341,8 @@ def load_scenario(path: str | Path) -> Scenario:
         ConfigError: If the file cannot be read or does not contain a valid scenario.
     """
     try:
-        text = Path(path).read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        text = decode_text(Path(path).read_bytes(), path)
+    except OSError as error:
         raise ConfigError(f"failed to read {path}: {error}") from error
     try:
         return Scenario.from_json(text)

@@ -6,9 +6,7 @@ without holding them in memory, and lets the input be a pipe.
 
 from __future__ import annotations
 
-import codecs
 import io
-import json
 import signal
 import sqlite3
 import sys
@@ -32,6 +30,7 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...futures import RaftFuture
+from ...runtime.text_files import NOT_UTF8, is_text
 from ...snapshots import backup_file
 from ...store import commands
 from ...store.formats.key_lines import parse_line
@@ -51,8 +50,6 @@ _MAX_LINE_CHARACTERS = 7 * MAX_MESSAGE_BYTES  # JSON escapes a byte with up to s
 _SESSION_SECONDS = 60.0
 _BLANK = "\ufeff\x1a\0 \t\r\n\f\v\u00a0"
 """Whitespace, the byte order marks that concatenated files contain, and the end-of-file marks of Windows."""
-_INVALID = "\udcff"
-"""The replacement for undecodable bytes. No valid text decodes to a lone surrogate."""
 
 
 class _Row(NamedTuple):
@@ -251,32 +248,25 @@ def _open(path: str, name: str) -> Iterator[BinaryIO]:
 
 
 def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, str]]:
-    """Yield the lines that are not blank, with their numbers. They may be UTF-8, UTF-16 or UTF-32."""
+    """Yield the lines that are not blank, with their numbers."""
     start = file.read(len(backup_file.MAGIC))
     if start == backup_file.MAGIC:
         raise ExitError(USAGE, f"{name} is a backup. Use `pyraft export --backup FILE | pyraft import`")
     if start.startswith(backup_file._COMPRESSED):
         raise ExitError(USAGE, f"{name} is compressed; decompress it first")
-    encoding = json.detect_encoding(start)
     # Mark undecodable bytes instead of raising: the decoder reads ahead, so its error would name an earlier line.
-    codecs.register_error("pyraft-mark", _mark_invalid)
-    text = io.TextIOWrapper(io.BufferedReader(PrefixedReader(start, file)), encoding, "pyraft-mark")
+    text = io.TextIOWrapper(io.BufferedReader(PrefixedReader(start, file)), "utf-8-sig", "surrogateescape")
     for number in count(1):
         line = text.readline(_MAX_LINE_CHARACTERS)
         if not line:
             return
         if len(line) == _MAX_LINE_CHARACTERS:
             raise _bad_line(name, number, f"the line exceeds {_MAX_LINE_CHARACTERS} characters")
-        if _INVALID in line:
-            problem = f"the line is not valid {encoding.removesuffix('-sig').upper()}; save the file as UTF-8"
-            raise _bad_line(name, number, problem)
-        if line := line.strip(_BLANK):
-            yield number, line
-
-
-def _mark_invalid(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeDecodeError)
-    return _INVALID, error.end
+        if not (line := line.strip(_BLANK)):
+            continue
+        if not is_text(line):
+            raise _bad_line(name, number, f"the file {NOT_UTF8}")
+        yield number, line
 
 
 def _bad_line(name: str, number: int, problem: str) -> ExitError:

@@ -9,7 +9,6 @@ import json
 import os
 import zlib
 from base64 import b64decode, b64encode
-from codecs import BOM_UTF8
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar, get_type_hints
 
 from ...errors import ConfigError
 from ...log import Log
+from ...runtime.text_files import is_text
 
 SUFFIX = ".jsonl"
 MAX_STEPS = 8000
@@ -212,10 +212,14 @@ def _rows(file: BinaryIO) -> Iterator[dict[str, Any]]:
         number += 1
         if len(line) > _MAX_LINE_BYTES:
             raise ValueError(f"line {number} is too long")
-        if not (line := line.removeprefix(BOM_UTF8).strip()):
+        if not is_text(text := line.decode("utf-8-sig", "surrogateescape")):
+            raise ValueError(
+                f"line {number} is not UTF-8 text; an editor may have saved it in another encoding"
+            )
+        if not (line := text.encode().strip()):
             continue
         try:
-            row = json.loads(line.decode())
+            row = json.loads(text)
         except (ValueError, RecursionError):
             row = None
         if is_complete or not isinstance(row, dict):

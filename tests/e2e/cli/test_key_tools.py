@@ -75,7 +75,7 @@ def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):
     options = ["--servers", urls, "--timeout", "1m"]
     file = tmp_path / "keys.jsonl"
     lines = (json.dumps({"key": key, "value": value}) for key, value in KEYS.items())
-    file.write_text("\r\n".join(lines), encoding="utf-16")
+    file.write_text("\r\n".join(lines), encoding="utf-8-sig")
 
     with (
         Client(urls, ttl="1m", timeout=WAIT_TIMEOUT) as client,

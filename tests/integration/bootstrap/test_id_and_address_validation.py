@@ -238,8 +238,16 @@ def test_grpc_transport_can_listen_on_host_named_unix(tmp_path, monkeypatch):
 # -- file encodings --
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_member_files_with_windows_encodings_are_read(tmp_path, encoding):
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize("read", [read_config_json, read_peers_json])
+def test_member_file_in_another_encoding_is_refused_with_the_remedy(tmp_path, read, encoding):
+    (tmp_path / "members.json").write_bytes('[{"id": "Zürich", "address": "a:1"}]'.encode(encoding))
+    with pytest.raises(ConfigError, match=r"members\.json is not UTF-8 text\. Save it as UTF-8"):
+        read(tmp_path / "members.json")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_member_files_from_windows_are_read(tmp_path, encoding):
     path = tmp_path / "members.json"
     path.write_bytes('[\r\n{"id": "Zürich", "address": "10.0.0.1:7000"}\r\n]\r\n'.encode(encoding))
     assert read_config_json(path) == Configuration((Server("Zürich", "10.0.0.1:7000"),))

@@ -103,18 +103,26 @@ def test_existing_keys_are_replaced_or_skipped_and_counted(client, cli):
 @pytest.mark.parametrize(
     "data",
     [
-        *(TEXT.replace("\n", "\r\n").encode(name) for name in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")),
+        TEXT.replace("\n", "\r\n").encode("utf-8-sig"),
         TEXT.replace("\n", "\r").encode(),
         TEXT.rstrip("\n").encode(),
         ("\n" + TEXT.replace("\n", " \n\t\n") + "\x1a").encode(),
         TEXT.encode("utf-8-sig") * 2,
     ],
-    ids=["BOM", "UTF-16", "UTF-16-BE", "UTF-32", "CR", "no newline", "blank lines", "concatenated"],
+    ids=["BOM", "CR", "no newline", "blank lines", "concatenated"],
 )
 def test_file_imports_the_same_however_it_was_saved(client, cli, tmp_path, data):
     (tmp_path / "keys").write_bytes(data)
     assert cli("import", tmp_path / "keys").err == "imported 2 keys\n"
     assert values(client) == {"a": "\u00fc\u2028".encode(), "b": b"\xff"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_file_in_another_encoding_is_refused_with_the_remedy(client, cli, tmp_path, encoding):
+    (tmp_path / "keys").write_bytes(TEXT.encode(encoding))
+    error = cli("import", tmp_path / "keys", code=2).err
+    assert str(tmp_path / "keys") in error and "not UTF-8 text. Save it as UTF-8" in error
+    assert values(client) == {}
 
 
 @pytest.mark.parametrize(
@@ -123,7 +131,7 @@ def test_file_imports_the_same_however_it_was_saved(client, cli, tmp_path, data)
         (b'{"key": "c", "val', "invalid JSON at column"),
         (b"[]", "expected an object"),
         (b"[" * 100_000, "nested too deeply"),
-        (b'{"key": "c", "value": "\xe9"}', "not valid UTF-8"),
+        (b'{"key": "c", "value": "\xe9"}', "not UTF-8 text"),
         (b'{"key": "c", "value": "\\ud800"}', "not valid Unicode"),
         (b'{"key": "", "value": ""}', "non-empty"),
         (b'{"value": ""}', "is missing"),

@@ -50,6 +50,11 @@ def test_file_survives_an_editor_a_new_name_and_other_files(path, save):
     check_release(Tally, VOTES, path.parent)
 
 
+def test_file_in_another_encoding_names_the_cause(path):
+    path.write_text(path.read_text(), encoding="utf-16")
+    assert "not UTF-8 text" in problem(path)
+
+
 def test_fields_of_a_later_release_are_ignored(path):
     rewrite(path, lambda rows: [row.update(added=[1]) for row in rows])
     check_release(Tally, VOTES, path.parent)
