@@ -15,8 +15,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ..errors import CorruptStoreError, NodeFailedError, StorageError
+from ..logstore.base import LogStore, StableStore
 from ..runtime.fs import is_io_error
-from ..runtime.overrides import find_override
+from ..runtime.overrides import overrides
 from ..runtime.threads import Inbox, Runtime
 from .services import NodeServices
 
@@ -101,12 +102,12 @@ class DirectoryMonitor:
                 check()
 
 
-def file_checks(*stores: object) -> list[Callable[[], None]]:
+def file_checks(*stores: LogStore | StableStore) -> list[Callable[[], None]]:
     """Return a check for each distinct one of the log store and the stable store that has ``check_files``."""
     checks: dict[int, Callable[[], None]] = {}
     for name, store in zip(("log store", "stable store"), stores, strict=False):
-        if callable(check := find_override(store, "check_files")):
-            checks.setdefault(id(store), partial(_check_files, name, check))
+        if overrides(store, LogStore.check_files) and overrides(store, StableStore.check_files):
+            checks.setdefault(id(store), partial(_check_files, name, store.check_files))
     return list(checks.values())
 
 

@@ -36,7 +36,7 @@ from ..messages import (
     RequestVoteRequest,
     StandingRequest,
 )
-from ..runtime.overrides import find_override
+from ..runtime.overrides import overrides
 from ..runtime.threads import Inbox, NotifyChannel, Runtime, Task
 from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotStore
@@ -216,7 +216,8 @@ class Node:
         self._parts = (log_store, stable_store, transport)
         self._fsm = fsm
         checks = file_checks(log_store, stable_store)
-        if disk is None and (still_reaches := find_override(snapshot_store, "still_reaches")):
+        if disk is None and overrides(snapshot_store, SnapshotStore.still_reaches):
+            still_reaches = snapshot_store.still_reaches
             checks.append(
                 SnapshotMonitor(self.context, still_reaches, self.snapshotter.request_for_peer).check
             )

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import BinaryIO
 
 from ...errors import RaftError, StoreFullError
-from ...runtime.overrides import find_override
+from ...runtime.overrides import overrides
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.events import CapturedState
 from ..apply.persist import BeforeWrite, lineage_of, write_snapshot
@@ -71,15 +71,13 @@ class FullSnapshots:
         The stream verifies the data, and no reader relies on it before its end. A pass in advance is needed
         only on a retry, to find out whether the file was the cause.
         """
-        open_unverified = find_override(self._store, "open_unverified")
-        if meta.id not in self._fresh or open_unverified is None:
+        if meta.id not in self._fresh or not overrides(self._store, SnapshotStore.open_unverified):
             return None
         self._fresh.discard(meta.id)
         try:
-            source: BinaryIO = open_unverified(meta.id)[1]
+            return self._store.open_unverified(meta.id)[1]
         except RaftError:
             return None  # another copy may have displaced it
-        return source
 
     # -- snapshot thread --
 

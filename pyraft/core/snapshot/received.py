@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
 from ...errors import CorruptStoreError
-from ...runtime.overrides import find_override
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 
 
@@ -26,9 +25,8 @@ class ReceivedSnapshots:
     @contextmanager
     def hold(self, meta: SnapshotMeta) -> Iterator[None]:
         """Hold a new snapshot open while the main thread decides on it. Runs on a transport thread."""
-        open_stream = find_override(self._store, "open_unverified") or self._store.open
         with suppress(Exception):  # If the snapshot is needed, the FSM thread reports the error.
-            self._undecided[meta.id] = open_stream(meta.id)[1]
+            self._undecided[meta.id] = self._store.open_unverified(meta.id)[1]
         try:
             yield
         finally:

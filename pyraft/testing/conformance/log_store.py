@@ -15,7 +15,7 @@ from typing import Any
 from ...errors import LogNotFoundError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore, read_value
-from ...runtime.overrides import find_override
+from ...runtime.overrides import overrides
 from .common import _ContractViolation, short
 from .fields import expect_intact
 
@@ -246,11 +246,11 @@ def configuration_indexes_match_log(fixture: _LogStoreFixture) -> None:
     A server uses a configuration as soon as it is in the log, and reverts to the previous one if it is
     truncated (Raft dissertation, §4.1). A stale result makes the server use the wrong quorum.
     """
-    if find_override(fixture.store, "configuration_indexes") is None:
+    if not overrides(fixture.store, LogStore.configuration_indexes):
         return
 
     def reported() -> tuple[int, ...]:
-        return tuple(find_override(fixture.store, "configuration_indexes")())
+        return tuple(fixture.store.configuration_indexes())
 
     def expect(indexes: tuple[int, ...], after: str) -> None:
         _expect(reported(), indexes, f"configuration_indexes() after {after}")

@@ -9,37 +9,20 @@ from pyraft.logstore import InmemStore, LogCache, LogStore
 from pyraft.snapshots import InmemSnapshotStore
 
 
-class Checking:
-    directory = None
-
+class Checking(InmemStore):
     def check_files(self):
         return "checked"
-
-
-class MixedIn(InmemStore, Checking):
-    pass
-
-
-class Forwarding(InmemStore):
-    def __init__(self, inner):
-        self.inner = inner
-
-    def __getattr__(self, name):
-        return getattr(self.inner, name)
 
 
 WRAPPERS = {
     "unwrapped": lambda store: store,
     "cached": lambda store: LogCache(8, store),
-    "forwarded": Forwarding,
-    "nested": lambda store: LogCache(8, Forwarding(Forwarding(store))),
+    "nested": lambda store: LogCache(8, LogCache(8, store)),
 }
 
 
 @pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
-@pytest.mark.parametrize(
-    ("kind", "results"), [(Checking, ["checked"]), (MixedIn, ["checked"]), (InmemStore, [])]
-)
+@pytest.mark.parametrize(("kind", "results"), [(Checking, ["checked"]), (InmemStore, [])])
 def test_the_default_check_neither_runs_nor_hides_that_of_a_store(kind, results, wrap):
     assert [check() for check in file_checks(wrap(kind()))] == results
 
