@@ -4,10 +4,8 @@ The table starts with the line ``pyraft-sessions-1``. Length-prefixed msgpack va
 and the number of sessions, and then each session in order of ID. An empty table with the default limit is
 omitted, unless the inner snapshot itself starts with that line.
 
-A cluster version above 1 is the third field of the first value. Releases without cluster versions fail to read
-such a table, which keeps them from diverging. A different first line would not: they would pass the entire
-snapshot to the inner state machine, which may accept anything. A ``Store`` does not, and quotes the first bytes
-in its error, so its snapshots additionally start with the line ``upgrade-pyraft``.
+A cluster version above 1 is the third field of the first value. Stored snapshots of a ``Store`` may have the line
+``upgrade-pyraft`` before the table, which readers skip.
 
 The fourth field is True if a ``Store`` is enabled beside the inner state machine. Its state then comes between
 the sessions and the inner snapshot (``side_store.py``). The fifth has the manifests, if there are any.
@@ -35,12 +33,8 @@ _LENGTH_BYTES = 8
 _CHUNK_BYTES = 1 << 20
 
 
-def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: bool) -> FSMSnapshot | bytes:
-    """Combine ``table`` with the inner state machine's snapshot into a result for ``FSM.snapshot``.
-
-    Args:
-        is_store: Whether the inner state machine is a ``Store``. Pass the same value to ``read``.
-    """
+def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes) -> FSMSnapshot | bytes:
+    """Combine ``table`` with the inner state machine's snapshot into a result for ``FSM.snapshot``."""
     if table.is_pristine() and isinstance(captured, bytes) and not captured.startswith(MAGIC):
         return captured
     sessions = table.capture()
@@ -48,8 +42,7 @@ def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: 
     if table.version > INITIAL_VERSION:
         header.append(table.version)
     header += table.options()
-    notice = _UPGRADE_NOTICE if is_store and table.version > INITIAL_VERSION else b""
-    return SessionsSnapshot(notice + MAGIC, header, sessions, table.is_pristine(), captured)
+    return SessionsSnapshot(header, sessions, table.is_pristine(), captured)
 
 
 class SessionsSnapshot(StreamableSnapshot):
@@ -57,13 +50,11 @@ class SessionsSnapshot(StreamableSnapshot):
 
     def __init__(
         self,
-        prefix: bytes,
         header: list[int],
         sessions: list[Any],
         can_omit_table: bool,
         inner: FSMSnapshot | bytes,
     ) -> None:
-        self._prefix = prefix
         self._header = header
         self._sessions = sessions
         self._can_omit_table = can_omit_table
@@ -96,7 +87,7 @@ class SessionsSnapshot(StreamableSnapshot):
         return inner.with_prefix(b"".join(self._pieces()))
 
     def _pieces(self) -> Iterator[bytes]:
-        yield self._prefix
+        yield MAGIC
         for value in (self._header, *sorted(self._sessions, key=lambda session: cast(int, session[0]))):
             packed = pack(value)
             yield len(packed).to_bytes(_LENGTH_BYTES) + packed

@@ -28,7 +28,7 @@ def backup(call):
 
 
 WITH_KEYS, WITHOUT_KEYS = backup(encode_once(1, UUID(int=1), Shop.add, 7)), backup(encode_call(Shop.add, 7))
-ANSWERS = {"lacks keys": {"lacks": [ONCE_TERM]}, "lacks manifests": {"cluster_version": 1}}
+LACKS_KEYS = {"lacks": [ONCE_TERM]}
 
 
 def answer_about_keys(manifests, answer):
@@ -43,14 +43,13 @@ def count_of(sim):
     return {server.fsm.fsm.count for server in sim.cluster.servers.values() if server.is_up}
 
 
-@pytest.mark.parametrize("answer", ANSWERS)
-def test_restore_with_keys_names_the_members_that_lack_them(answer):
+def test_restore_with_keys_names_the_members_that_lack_them():
     with scenario(store=Shop) as sim:
         old = followers(sim)[0]
-        answer_about_keys(sim.gateway(old).versions.manifests, ANSWERS[answer])
+        answer_about_keys(sim.gateway(old).versions.manifests, LACKS_KEYS)
 
         error = restore(sim.cluster, sim.cluster.leader(), WITH_KEYS, as_backup=True).error
-        assert f"Upgrade {old.id}" in str(error) and count_of(sim) == {0}
+        assert f"Deploy that class on {old.id}" in str(error) and count_of(sim) == {0}
 
         assert restore(sim.cluster, sim.cluster.leader(), WITHOUT_KEYS, as_backup=True).error is None
         assert count_of(sim) == {7}
@@ -81,11 +80,11 @@ def test_server_that_lacks_keys_is_added_only_to_a_state_without_them():
         def add():
             return sim.wait(sim.gateway().change("add", server.id, server.raft.status().address))
 
-        answer_about_keys(manifests, ANSWERS["lacks keys"])
+        answer_about_keys(manifests, LACKS_KEYS)
         add()
         del manifests.describe
         assert restore(sim.cluster, sim.cluster.leader(), WITH_KEYS, as_backup=True).error is None
         add()
-        answer_about_keys(manifests, ANSWERS["lacks keys"])
+        answer_about_keys(manifests, LACKS_KEYS)
         with pytest.raises(ConfigError, match=f"cannot add '{server.id}'.*keys of Client.call_once"):
             add()

@@ -28,7 +28,7 @@ from .enabling import ClusterVersions, check_caught_up
 
 T = TypeVar("T")
 
-_HAS_KEYS = "has keys of Client.call_once, which need pyraft 0.12 and a class that allows them. Upgrade"
+_HAS_KEYS = "has keys of Client.call_once, which need a class that allows them. Deploy that class on"
 
 
 class Vetting:
@@ -79,16 +79,12 @@ class Vetting:
         return self._then(self._then(probed, catch_up_if_needed), check)
 
     def _find_lacking_keys(self, addresses: Mapping[str, str | None]) -> RaftFuture[list[str]]:
-        """Return a future for the servers that say that they cannot load the state's keys of ``call_once``.
-
-        Releases with and without such keys support cluster version 5, so only this question tells them apart.
-        """
+        """Return a future for the servers that say that their class cannot load the state's keys of ``call_once``."""
         question = describe_request("code", class_versions(self._sessions)[0], [ONCE_TERM])
         asked = addresses if SessionsInternals(self._sessions).has_keys else {}
-        # A release without manifests ignores the question, and sends its usual description.
         return self._then(
             self._surveyor.probe(asked, (question, {})),
-            lambda done: [id for id, about in done.result().items() if about and about.get("lacks", True)],
+            lambda done: [id for id, about in done.result().items() if about and about.get("lacks")],
         )
 
     def _why_unsuitable(self, address: str, about: Description) -> str:
