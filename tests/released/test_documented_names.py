@@ -1,10 +1,9 @@
 """Every name in the previous release's reference still exists, unless the changelog says that it was removed."""
 
-import re
+from pathlib import Path
 from pkgutil import resolve_name
 
 from tests.support.project import PROJECT
-from tests.support.releases import PREVIOUS, code_of
 
 
 def exists(name):
@@ -16,12 +15,7 @@ def exists(name):
 
 
 def test_every_documented_name_exists_or_is_in_the_changelog():
-    pages = (code_of(PREVIOUS, "docs/reference/api") / "docs/reference/api").glob("pyraft*.md")
-    names = [
-        f"{page.stem}:{name}"
-        for page in pages
-        for name in re.findall(r"^#{2,} `([\w.]+)`$", page.read_text(encoding="utf-8"), re.MULTILINE)
-    ]
+    names = Path(__file__).with_name("names.txt").read_text(encoding="utf-8").split()
     changelog = (PROJECT / "CHANGELOG.md").read_text(encoding="utf-8")
     removed = changelog.partition("### Removed")[2].partition("\n#")[0]
 

@@ -1,10 +1,11 @@
-"""Rolling upgrades from the previous release to the current code, one server at a time, while clients write."""
+"""Rolling upgrades from the previous release to the current code and back, one server at a time, while clients write."""
 
 from __future__ import annotations
 
 import json
 import os
 import threading
+from itertools import product
 
 import pytest
 
@@ -22,7 +23,7 @@ from tests.support.serve_processes import Process, is_ready
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
+def test_rolling_upgrade_and_rollback_of_embedded_raft_servers(tmp_path):
     """Old and new servers exchange entries, votes and snapshots in both directions."""
     old, members = code_of(PREVIOUS), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
     servers = {id: Server(id, tmp_path / id, members, code=old) for id in IDS}
@@ -31,14 +32,14 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
         # A server that was late for the first election may not vote until it has caught up.
         for server in servers.values():
             server.ask("wait", count)
-        for number, id in enumerate(IDS, 1):
+        for number, (code, id) in enumerate(product([PROJECT, old], IDS), 1):
             servers[id].process.kill()
             servers[id].process.wait(WAIT_TIMEOUT)
             left = {other: server for other, server in servers.items() if other != id}
             write(left, range(10 * number, 10 * number + 9))
             for server in left.values():
                 server.ask("snapshot")  # forces a snapshot transfer to the restarted server
-            servers[id] = Server(id, tmp_path / id, members, code=PROJECT)
+            servers[id] = Server(id, tmp_path / id, members, code=code)
             count += 9
             assert servers[id].ask("wait", count) == count
         ledger = write(servers, range(100, 101))
@@ -51,7 +52,7 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_rolling_upgrade_of_key_value_store_members(tmp_path):
+def test_rolling_upgrade_and_rollback_of_key_value_store_members(tmp_path):
     """Each client command is applied exactly once, whichever version the leader runs."""
     old, ports = code_of(PREVIOUS), free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
@@ -69,13 +70,13 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path):
     writer = threading.Thread(target=count)
     writer.start()
     try:
-        for server in servers:
+        for code, server in product([PROJECT, old], servers):
             seen = len(counted)
             with pace.full_speed():
                 eventually(lambda seen=seen: len(counted) > seen + 3, "the client writes")
             server.process.terminate()
             server.process.wait(WAIT_TIMEOUT)
-            server.code = PROJECT
+            server.code = code
             server.start()
             eventually(lambda server=server: is_ready(server), "the restarted server is ready")
     finally:

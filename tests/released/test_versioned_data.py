@@ -1,4 +1,4 @@
-"""The results that release 0.9 has recorded are still compared. A new scheme number would only end the comparison."""
+"""The results that releases have recorded are still compared. A new scheme number would only end the comparison."""
 
 import json
 import tarfile
@@ -22,9 +22,14 @@ class OtherException(Budget):
         return super().apply(log)
 
 
+@pytest.fixture(params=sorted(Path(__file__).parent.glob("data/versioned/*")), ids=lambda path: path.name)
+def recorded(request):
+    return request.param
+
+
 @pytest.fixture(params=KINDS)
-def directory(request, tmp_path):
-    with tarfile.open(Path(__file__).parent / "data/versioned/8dc98df5.tar.xz") as archive:
+def directory(request, recorded, tmp_path):
+    with tarfile.open(recorded) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         archive.extractall(tmp_path)  # noqa: S202  (our own)
     return tmp_path / request.param
