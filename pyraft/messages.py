@@ -35,8 +35,7 @@ OTHER_CLUSTER = RpcHeader("\0other cluster")
 class _Request:
     """The cluster ID that any request can carry.
 
-    It is not a dataclass field. A custom codec that sends every field, or pickles the request, would otherwise
-    produce messages that it cannot decode on a member with an earlier release.
+    It is not a dataclass field. A custom codec may omit it, and the messages of a codec that sends every field lack it.
     """
 
     __slots__ = ("_cluster_id",)
@@ -230,8 +229,8 @@ class StandingResponse:
 class ReadIndexRequest(_Request):
     """A request to the leader for the index that the sender must apply before it serves a linearizable read.
 
-    ``term`` is the term in which the sender was following the receiver after the read began, or 0. Releases before
-    0.4 neither send nor read it. This RPC is a pyraft extension that hashicorp/raft does not implement.
+    ``term`` is the term in which the sender was following the receiver after the read began, or 0. This RPC is a
+    pyraft extension that hashicorp/raft does not implement.
     """
 
     header: RpcHeader

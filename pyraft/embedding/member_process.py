@@ -16,7 +16,6 @@ class MemberProcess:
     Attributes:
         request: The request that the process was started for.
         warnings: The settings that had no effect.
-        can_pause: Whether the member understands ``pause``. One of release 0.3 does not.
     """
 
     def __init__(self, directory: str, request: Request, lock: int) -> None:
@@ -27,7 +26,6 @@ class MemberProcess:
         """
         self.request = request
         self.warnings: list[str] = []
-        self.can_pause = False
         self._sources: dict[str, str] = {}
         ours, theirs = socket.socketpair()
         self.channel = Channel(ours)
@@ -64,7 +62,6 @@ class MemberProcess:
             return failure("NodeFailedError", f"its process {cause}")
         self._sources = report.get("sources", self._sources)
         self.warnings = report.get("warnings", self.warnings)
-        self.can_pause = report.get("can_pause", self.can_pause)
         return report
 
     def changed_source(self) -> str | None:

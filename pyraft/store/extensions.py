@@ -126,7 +126,7 @@ def do_in_store(session: int = 0, number: int = 0, answered_below: int = 0, ttl:
 def enable_store() -> bytes:
     """Encode an extension that enables the ``Store`` of ``Sessions(fsm, store=True)`` permanently.
 
-    It requires cluster version 3. A server without that option stops at the entry. A ``Server`` appends the
+    A server without that option stops at the entry. A ``Server`` appends the
     entry by itself once every member has the option.
     """
     return _encode("enable_store")

@@ -1,9 +1,7 @@
 """Limits on the msgpack that clients send, checked on the encoded bytes before anything is decoded.
 
 The limits apply when a request is admitted, never when an entry is applied. An entry that is in the log must have
-the same effect on every member, including members of a version that has no limits.
-
-The leader also checks forwarded commands, because followers of release 0.2 do not.
+the same effect on every member and in every replay, even if it predates a limit.
 """
 
 from __future__ import annotations

@@ -797,8 +797,7 @@ def delay_grants(
     moves every grant, from the backup and from the state that the backup replaces, to a placeholder session
     with that TTL. No client can keep a placeholder alive, so it expires and frees its grants.
 
-    The result is an ordinary snapshot. The delay therefore survives restarts and leader changes, and members
-    that run an older version enforce it too.
+    The result is an ordinary snapshot. The delay therefore survives restarts and leader changes.
 
     Args:
         restored: The locks and queues in the backup.

@@ -121,7 +121,7 @@ class ChangeStream(EventStream):
             changes = _decode_changes(self._pieces)
             self._pieces = []
             self._last_event_id = id or str(changes.index)
-            if data.get("anew"):  # "anew" marks a reset. Older servers do not send this field.
+            if data.get("anew"):  # "anew" marks a reset.
                 self.on_reset()
             self.on_changes(changes)
 

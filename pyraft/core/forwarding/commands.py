@@ -263,8 +263,8 @@ class CommandForwarder(Forwarder[Command]):
 
     def _unsupported_error(self, leader: Server, cause: BaseException) -> RaftError:
         return NotAppliedError(
-            f"cannot forward the command to the leader {leader.id} at {leader.address}: {cause}. Forwarding "
-            "requires pyraft 0.4 or later on the leader, and hashicorp/raft does not support it. Nothing was "
+            f"cannot forward the command to the leader {leader.id} at {leader.address}: {cause}. "
+            "A leader that runs hashicorp/raft does not support forwarding. Nothing was "
             "changed; apply the command on the leader, or transfer leadership"
         )
 

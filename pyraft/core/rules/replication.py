@@ -143,6 +143,6 @@ def prefers_snapshot(
         return False
     if peer_end >= snapshot_index or last_index - peer_end <= max_lag:
         return False
-    # An earlier release may have applied the entries that the leader has loaded, and nothing would compare the
+    # Other code may have applied the entries that the leader has loaded, and nothing would compare the
     # peer's results. Only a ``VersionedFSM`` is expected to keep its snapshots readable during a deployment.
     return peer_end <= BOOTSTRAP_INDEX or (is_versioned and peer_end < loaded_index)

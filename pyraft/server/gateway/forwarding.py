@@ -1,10 +1,10 @@
 """The requests with which the core's ``Forwarder`` sends clients' proposals to the leader's gateway.
 
 Unlike the commands of ``Raft.apply``, these proposals are validated and turned into entries by the leader, which
-responds with their encoded results. Every version of the server understands these requests.
+responds with their encoded results.
 
 A request ends with its sender, its slot and its number, by which the leader recognizes a duplicate. Each slot
-carries one request at a time, so the leader needs to remember only the latest. Older leaders ignore these fields.
+carries one request at a time, so the leader needs to remember only the latest.
 """
 
 from __future__ import annotations

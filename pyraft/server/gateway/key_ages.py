@@ -276,7 +276,6 @@ class KeyAges:
                 if member.id == self._id or peer.fetched >= wanted or now < peer.due:
                     continue
                 peer.due = inf
-            # An older member would log an error for an unknown request, but ignores an option of "who".
             request = describe_request("ages", confirmed, peer.fetched)
             rpc = self._raft.ask(member.id, request, _RPC_TIMEOUT)
             rpc.add_done_callback(partial(self._on_fetched, epoch, peer))

@@ -124,8 +124,7 @@ class JoinHandler:
     def _on_old_address_probed(
         self, error: BaseException | None, member: Server, address: str, future: RaftFuture[Any]
     ) -> None:
-        # A member that runs an older version responds with UnsupportedProtocolError, which also proves that
-        # it is running.
+        # A member without a gateway responds with UnsupportedProtocolError, which also proves that it is running.
         if error is None or isinstance(error, UnsupportedProtocolError):
             self._reject_duplicate(member, address, future)
             return
@@ -162,7 +161,7 @@ class JoinHandler:
 
 
 def _is_not_joining(response: bytes) -> bool:
-    """Return whether a ``who`` response states that its sender is not joining. Older versions omit the field."""
+    """Return whether a ``who`` response states that its sender is not joining."""
     try:
         description = unpack(response)
     except ConfigError:

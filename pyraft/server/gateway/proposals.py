@@ -123,7 +123,7 @@ _TAGS: dict[type, str] = {
 
 
 def describe_request(*options: object) -> bytes:
-    """Encode the request for a member's description. Older members ignore options that they do not know."""
+    """Encode the request for a member's description. A member ignores options that it does not know."""
     return pack([VERSION, "who", *options])
 
 

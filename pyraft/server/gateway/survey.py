@@ -100,7 +100,7 @@ def describe_features(fsm: FSM) -> dict[str, Any]:
 
 
 def supported_features(about: Description) -> Features:
-    """Return what a member supports. An older release omits the fields for what it lacks."""
+    """Return what a member supports. A member without a gateway omits the fields."""
     return Features(
         _version(about, "max_cluster_version"),
         _version(about, "max_class_version"),
