@@ -1,4 +1,4 @@
-"""Rolling upgrades from the previous release to the current code and back, one server at a time, while clients write."""
+"""Rolling upgrades from the previous release and back, one server at a time, while clients write."""
 
 from __future__ import annotations
 

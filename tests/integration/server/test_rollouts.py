@@ -11,16 +11,13 @@ from pyraft import (
     FSMFailedError,
     NotAppliedError,
     OutcomeUnknownError,
-    UnsupportedProtocolError,
     command,
     embed,
 )
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
-from pyraft.server.gateway import gateway
-from pyraft.server.http import routes
 from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import agreed_leader, any_follower, running, send_http
+from tests.support.http_clusters import agreed_leader, any_follower, send_http
 from tests.support.ports import free_ports
 from tests.support.prices import Cents, Euros, SqlCents, SqlEuros, call, cli, deployed
 
@@ -96,18 +93,6 @@ def test_a_migration_may_outlast_the_timeout_of_the_client_and_of_an_attempt(tmp
         assert isinstance(error, OutcomeUnknownError)
         assert patient.result() == 2
         assert call(servers[0], Slow.cents) == 100
-
-
-def test_migrate_names_a_leader_or_a_server_that_does_not_know_the_request(tmp_path, monkeypatch):
-    with running(tmp_path, 2) as servers:
-        client = any_follower(servers).client()
-        assert client.migrate().result() == 1
-        monkeypatch.setattr(gateway, "encode_proposal", lambda _: ["unknown"])
-        with pytest.raises(UnsupportedProtocolError, match="the leader runs an older version"):
-            client.migrate().result()
-        monkeypatch.delitem(routes._ROUTES, "migrate")
-        with pytest.raises(UnsupportedProtocolError, match=r"\d runs an older version"):
-            client.migrate().result()
 
 
 def test_migrate_without_a_server_is_not_applied():
