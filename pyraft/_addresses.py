@@ -148,6 +148,17 @@ def is_ip_for_hostname(address: str, named: str) -> bool:
     return port == named_port and _is_ip(host) and not _is_ip(name)
 
 
+def is_loopback_address(address: str) -> bool:
+    """Return whether ``address`` is host:port with a loopback IP address or the name ``localhost``.
+
+    Other names are not resolved, because a production host's own name often resolves to 127.0.1.1.
+    """
+    from ipaddress import ip_address  # imported lazily to keep `import pyraft` fast
+
+    host = address.rpartition(":")[0].removeprefix("[").removesuffix("]").lower()
+    return host.rpartition(".")[2] == "localhost" or (_is_ip(host) and ip_address(host).is_loopback)
+
+
 def _is_ip(host: str) -> bool:
     from ipaddress import ip_address  # imported lazily to keep `import pyraft` fast
 

@@ -27,6 +27,7 @@ from .rules.membership import Configurations
 from .services import NodeServices
 from .state.events import CommandsForwarded, CompactionPending, ConfigReloaded, DisputesChanged, SnapshotTaken
 from .state.foreign_logs import ForeignLogFilter
+from .state.founding import FoundingPermit
 from .state.leadership import Leadership
 from .state.lease_grant import LeaseGrant
 from .state.loop_bursts import LoopBursts
@@ -115,7 +116,9 @@ class NodeContext(NodeServices):
         # Whether this server has been running since its cluster's log held nothing but the first entries.
         self.is_founder = state.log.last.index == 1
         self.is_joining = False  # Set before the server starts; see roles/vote_guard.py.
-        self.awaits_cluster_search = False  # Likewise; see roles/discovery.py.
+        self.skips_discovery = True  # Likewise.
+        self.allows_new_cluster = config.allow_new_cluster is not False  # Likewise; see roles/discovery.py.
+        self.permit: FoundingPermit | None = None  # Likewise. None if the server has no data directory.
         # The ID and address of a leader whose log showed that it belongs to another cluster.
         self.foreign_leader: tuple[str, str] | None = None
         self._diverged: tuple[int, LogPosition] | None = None  # See mark_diverged().
@@ -130,6 +133,11 @@ class NodeContext(NodeServices):
         self.is_stop_requested = False  # Set by any thread, before the main thread takes the request.
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
+
+    @property
+    def may_found(self) -> bool:
+        """Whether this server, if it and its listed peers are empty, founds a cluster without ``pyraft init``."""
+        return self.allows_new_cluster and not self.is_joining
 
     def _transport_problems(self) -> list[str]:
         """Return the problems that the transport reports. May be called from any thread."""

@@ -183,6 +183,7 @@ class Node:
             notifier=notifier,
             spawn=lambda name, run: self._threads.spawn(name, run),
         )
+        self.context.skips_discovery = discovery is None
         if replayed is not None:
             self.context.fsm.applied.adopt_outcomes(replayed)
         self.context.outcome_check.load()
@@ -280,7 +281,8 @@ class Node:
         ):
             context.log.warning("%s", text)
         context.problems.is_joining = context.is_joining
-        context.problems.allows_new_cluster = context.config.allow_new_cluster
+        context.problems.allows_new_cluster = context.config.allow_new_cluster is not False
+        context.problems.may_found = context.may_found
         context.problems.warn_if_outgrown()
         fsm_warning = problems.register_fsm(
             self._fsm, self, is_restored=context.fsm.applied.has_changed or context.fsm.disk is not None

@@ -342,7 +342,7 @@ def finish_catch_up(node: NodeContext) -> None:
     """
     state = node.state
     catch_up, commit = state.hard_state.catch_up, state.commit_index
-    if catch_up is None or (node.is_joining and predates_catch_up(catch_up, state.log.last.term)):
+    if catch_up is None or predates_catch_up(catch_up, state.log.last.term):
         return
     if is_caught_up(catch_up, committed_position(node), state.log.last):
         state.save_hard_state(replace(state.hard_state, catch_up=None))

@@ -144,15 +144,25 @@ def is_member(configuration: Configuration, sender: str, address: str) -> bool:
     return not configuration.servers or not sender
 
 
-def must_screen_candidates(is_joining: bool, last: LogPosition) -> bool:
+def may_be_first_leader(hard_state: HardState, candidate: str, candidate_last_index: int) -> bool:
+    """Return whether an empty server that has no list, and was not told to join, may skip the screening.
+
+    ``bootstrap_cluster`` on one server is enough, so the empty ones must elect a candidate that has only the first
+    entry. That leader may append entries and restart before it has reached anyone. A disk that holds a vote for it
+    was already in place at that election, so no later acknowledgment has been lost.
+    """
+    return candidate_last_index <= 1 or hard_state.voted_for == candidate
+
+
+def must_screen_candidates(last: LogPosition) -> bool:
     """Return whether this server may consider only a candidate that passes ``is_only_other_voter``.
 
-    A server that joins with an empty log may be a voter that lost its disk. Every log is at least as up to
+    A server that starts with an empty log may be a voter that lost its disk. Every log is at least as up to
     date as an empty one (§5.4.1), so the server would also vote for a candidate that lacks a write which was
     committed with this server's acknowledgment. Once it has entries, ``CatchUpTarget`` and
     ``predates_catch_up`` restrict its vote.
     """
-    return is_joining and last.index == 0
+    return last.index == 0
 
 
 def predates_catch_up(catch_up: CatchUpTarget | None, last_term: int) -> bool:

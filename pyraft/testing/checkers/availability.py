@@ -170,11 +170,13 @@ def _must_campaign(id: str, seen: ObservedServer) -> bool:
 
 def _would_win(candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
     seen = servers[candidate]
+    last = _last_position(seen)
     voters, is_voter = seen.disk.members.voters, seen.disk.members.is_voter(candidate)
     votes = sum(
-        _would_vote(servers[voter.id], _last_position(seen), is_voter)
+        _would_vote(servers[voter.id], last, is_voter)
         for voter in voters
-        if voter.id in servers and (len(voters) == 2 or not servers[voter.id].screens(seen.logs[-1].term))
+        if voter.id in servers
+        and (len(voters) == 2 or not servers[voter.id].screens(candidate, last.term, last.index))
     )
     return 2 * votes > len(voters)
 

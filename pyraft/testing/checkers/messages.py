@@ -249,7 +249,10 @@ class MessageChecker:
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
             is_election_over = request.term in self._observed.terms or request.term < seen.hard_state.term
             self._checker.votes.granted(server.id, seen, request, is_election_over)
-            if seen.screens(request.last_log_term) and not is_election_over:
+            if (
+                seen.screens(request.header.id, request.last_log_term, request.last_log_index)
+                and not is_election_over
+            ):
                 voters = self._observed.seen(request.header.id).disk.members.voters
                 self._checker.votes.check_screened(server.id, request.header.id, len(voters))
             if isinstance(request, RequestPreVoteRequest):

@@ -200,12 +200,13 @@ class ObservedServer:
         """Whether the server is waiting for its peers' responses, and therefore ignores all candidates."""
         return self.runs_discovery and not self.hard_state.term
 
-    def screens(self, last_term: int) -> bool:
-        """Return whether a candidate whose log ends in ``last_term`` must be the only other voter."""
+    def screens(self, candidate: str, last_term: int, last_index: int) -> bool:
+        """Return whether a candidate whose log ends at this position must be the only other voter."""
         catch_up = self.hard_state.catch_up
-        return self.is_joining and (
-            len(self.logs) == 1 or (catch_up is not None and last_term < catch_up.term)
-        )
+        may_be_first = last_index <= 1 or self.hard_state.voted_for == candidate
+        if not self.is_joining and (self.runs_discovery or may_be_first):
+            return False
+        return len(self.logs) == 1 or (catch_up is not None and last_term < catch_up.term)
 
     @property
     def logs(self) -> ByIndex[Log]:

@@ -302,7 +302,7 @@ class QuiescenceCheck:
         state = server.raft._state
         catch_up, log = state.hard_state.catch_up, state.log
         committed = LogPosition(log.term_at(state.commit_index) or 0, state.commit_index)
-        if server.is_joining and predates_catch_up(catch_up, log.last.term):
+        if predates_catch_up(catch_up, log.last.term):
             return
         if catch_up is not None and is_caught_up(catch_up, committed, log.last):
             yield f"{server.id} has reached its catch-up target and still cannot vote"

@@ -36,11 +36,10 @@ from tests.support.serve_processes import pyraft
 
 GAP = 10**9
 CLOSED = Config(allow_new_cluster=False)
-WAYS_ON = "Replace a lost cluster", "without the setting"
 
 
 def explains(text):
-    return all(part in str(text) for part in ("allow_new_cluster is false", *WAYS_ON))
+    return all(part in str(text) for part in ("first start", "Replace a lost cluster"))
 
 
 def alone(directory, address=None, **options):
@@ -58,7 +57,7 @@ def leading(directory, **options):
 
 
 @pytest.mark.parametrize("joins", [False, True])
-def test_empty_member_waits_and_says_why_until_it_starts_without_the_setting(tmp_path, joins):
+def test_empty_member_waits_and_says_why_until_it_is_told_to_found_a_cluster(tmp_path, joins):
     address, other = free_addresses(2)
     options = {"join": other} if joins else {}
     with Server(tmp_path / "n2", id="n2", address=other, clients="127.0.0.1:0", standby=True):
@@ -74,8 +73,7 @@ def test_empty_member_waits_and_says_why_until_it_starts_without_the_setting(tmp
             with server.client(timeout=0.2) as client, pytest.raises(ReadTimeoutError):
                 client.get("key", max_age=inf).result()
             assert server.raft.status().last_index == 0
-
-        with alone(tmp_path / "n1", address, **options) as server:
+            pyraft("init", tmp_path / "n1")
             server.client(timeout=WAIT_TIMEOUT).put("key", b"1").result()
         with alone(tmp_path / "n1", address, config=CLOSED, **options) as server:
             assert server.client(timeout=WAIT_TIMEOUT).get("key").result().value == b"1"
@@ -159,7 +157,7 @@ def test_first_list_founds_a_cluster_only_if_allowed(tmp_path, shape, peers, ent
         )
         stack.enter_context(member)
         raft = member.raft if create is Server else member
-        if is_allowed:
+        if is_allowed and (peers == "bootstrapped" or not options.keys() & {"join", "joining"}):
             assert_founded(raft, members)
             return
         # The status names the setting even before discovery begins. Only the main thread can refuse this call.

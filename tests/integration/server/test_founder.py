@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import hashlib
 import socket
 from contextlib import ExitStack
 
@@ -11,19 +9,18 @@ import pytest
 
 from pyraft import Raft, Store
 from pyraft._advice import to_cli_advice
-from pyraft.server import AccessList, Server
+from pyraft.server import Server
 from pyraft.server.join import JoinTargets
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
+from tests.support.serve_processes import pyraft
 
 
 @pytest.fixture(autouse=True)
-def patient_search(monkeypatch):
+def quick_retries(monkeypatch):
     monkeypatch.setattr("pyraft.server.join._RETRY_SECONDS", 0.1)
-    monkeypatch.setattr("pyraft.server.join._SEARCH_SECONDS", WAIT_TIMEOUT)
-    monkeypatch.setattr("pyraft.server.server._DECISION_SECONDS", WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -85,23 +82,11 @@ def test_founder_returns_to_its_cluster_after_losing_its_disk(tmp_path, listener
             eventually(lambda: send_http(empty, "GET", "/v1/keys/a").body == b"1", "the key is back")
 
 
-def test_cluster_without_a_leader_counts_and_is_remembered_after_a_restart(tmp_path):
-    with running(tmp_path, 2) as (first, second):
-        where = first.raft.status().address
-        second.stop()
-        first.stop()
-    with server(tmp_path, "n1", where), founder(tmp_path, where) as empty:
-        assert not voters(empty)
-    with founder(tmp_path, where) as empty:
-        assert not voters(empty)
-
-
 def test_founder_keeps_asking_a_member_that_starts_later(tmp_path, monkeypatch):
     with running(tmp_path, 1) as (first,):
         where = first.raft.status().address
     rounds, targets_at = [], JoinTargets._targets_at
     monkeypatch.setattr(JoinTargets, "_targets_at", lambda *args: rounds.append(args) or targets_at(*args))
-    monkeypatch.setattr("pyraft.server.server._DECISION_SECONDS", 0)
     with founder(tmp_path, where) as empty:
         eventually(lambda: len(rounds) > 1 or voters(empty), "a connection has been refused")
         assert not voters(empty)
@@ -109,48 +94,12 @@ def test_founder_keeps_asking_a_member_that_starts_later(tmp_path, monkeypatch):
             eventually(lambda: voters(empty) == {"n1", "f"}, "the server has joined")
 
 
-def test_cluster_behind_a_token_counts(tmp_path):
-    rights = AccessList([("ann", "admin", hashlib.sha256(b"ann").hexdigest())])
-    with running(tmp_path, 1, rights=rights) as (first,), founder(tmp_path, first.clients) as empty:
-        assert not voters(empty)
-
-
-def test_cluster_without_a_gateway_counts(tmp_path):
-    where = free_address()
-    with plain(tmp_path, "n1", where, bootstrap={"n1": where}) as first:
-        first.wait_for_leader(WAIT_TIMEOUT)
-        with founder(tmp_path, where) as empty:
-            assert not voters(empty)
-
-
-@pytest.mark.parametrize("target", ["down", "silent", "itself", "empty", "with a longer list"])
-def test_first_start_founds_a_cluster(tmp_path, monkeypatch, caplog, listener, silent, target):
-    own, where = free_address(), free_address()
-    with ExitStack() as stack:
-        if target in ("down", "silent"):
-            where = silent if target == "silent" else where
-            monkeypatch.setattr("pyraft.server.join._SEARCH_SECONDS", 0.1)
-        elif target == "itself":
-            where = own.replace("127.0.0.1", "127.1")
-        elif target == "empty":
-            stack.enter_context(server(tmp_path, "n2", where, standby=True))
-        elif target == "with a longer list":
-            stack.enter_context(server(tmp_path, "n2", where, bootstrap={"f": own, "n2": where}))
-        with founder(tmp_path, where, own) as first, listener:
-            assert voters(first) == {"f"}
-            assert first.raft.wait_for_leader(WAIT_TIMEOUT).id == "f"
-    assert ("could not determine" in caplog.text) is (target in ("down", "silent"))
-
-
-def test_stop_during_the_search_founds_nothing(tmp_path, monkeypatch, silent):
-    async def start_and_stop():
-        async with founder(tmp_path, silent) as empty:
-            return empty
-
-    assert not voters(asyncio.run(start_and_stop()))
-    monkeypatch.setattr("pyraft.server.join._SEARCH_SECONDS", 0.1)
+def test_founder_that_finds_no_cluster_founds_one_only_on_command(tmp_path):
     with founder(tmp_path, free_address()) as first:
-        assert voters(first) == {"f"}
+        eventually(lambda: "very first start" in str(first.raft.status().problems), "the server waits")
+        assert not voters(first)
+        pyraft("init", tmp_path / "f")
+        assert first.raft.wait_for_leader(WAIT_TIMEOUT).id == "f"
 
 
 def test_outgrown_list_is_reported_at_once_and_at_every_start(tmp_path, caplog):
@@ -159,7 +108,7 @@ def test_outgrown_list_is_reported_at_once_and_at_every_start(tmp_path, caplog):
 
     own, other = free_address(), free_address()
     with (
-        plain(tmp_path, "f", own, bootstrap={"f": own}, joining=True) as first,
+        plain(tmp_path, "f", own, bootstrap={"f": own}) as first,
         plain(tmp_path, "n2", other, joining=True) as second,
     ):
         (problem,) = second.status().problems
@@ -168,7 +117,6 @@ def test_outgrown_list_is_reported_at_once_and_at_every_start(tmp_path, caplog):
         assert not warnings()
         first.add_voter("n2", other).result(WAIT_TIMEOUT)
         (warning,) = warnings()
-        assert "even with joining=True" in warning
         assert "--join" in to_cli_advice(warning) and "joining=" not in to_cli_advice(warning)
     for members, count in ({"f": own}, 1), ({"f": own, "n2": other}, 0), (None, 0):
         caplog.clear()

@@ -132,14 +132,26 @@ RECOVERY = Suite(
 )
 
 NO_NEW_CLUSTER = Suite(
-    "an empty server without allow_new_cluster founds no cluster, whatever its first list is",
-    ("tests/integration/lifecycle/test_lost_cluster.py",),
+    "beyond loopback, an empty server founds a cluster only while `pyraft init` runs",
+    ("tests/integration/lifecycle/test_init.py",),
     (
         (
-            "closed-voter-with-non-voter-founds-cluster",
-            "server/join.py",
-            "not raft.config.allow_new_cluster",
-            "not raft.config.allow_new_cluster and len(members.servers) == 1",
+            "one-loopback-address-founds-cluster",
+            "_open.py",
+            "all(map(is_loopback_address, addresses))",
+            "any(map(is_loopback_address, addresses))",
+        ),
+        (
+            "joining-server-founds-cluster",
+            "core/context.py",
+            "self.allows_new_cluster and not self.is_joining",
+            "self.allows_new_cluster",
+        ),
+        (
+            "empty-peer-founds-cluster",
+            "core/roles/discovery.py",
+            "info.last_log == 1",
+            "info.last_log == 0",
         ),
     ),
 )

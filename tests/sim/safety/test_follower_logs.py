@@ -144,10 +144,10 @@ def test_time_spent_storing_entries_does_not_count_as_the_leaders_silence():
     assert not handle_request(node, vote_request(6, (1, 1), "s3")).granted
 
 
-def test_new_server_needs_only_the_committed_entries_to_vote_and_campaign():
+def test_new_server_screens_candidates_until_it_has_the_committed_entries():
     node = server(configuration=Configuration())
     handle_request(node, request(4, 4, commit=4))
-    assert not must_screen(node, vote_request(6, (4, 3)))
+    assert must_screen(node, vote_request(6, (4, 3)))
     handle_request(node, request(0, 4, commit=4))
     assert node.state.hard_state.catch_up is None
 

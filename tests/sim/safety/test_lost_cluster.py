@@ -40,7 +40,7 @@ def lose_disks(start, seed, count):
 
 
 def says_why_it_waits(server):
-    return any("allow_new_cluster is false" in problem for problem in server.raft.status().problems)
+    return any("has found no cluster" in problem for problem in server.raft.status().problems)
 
 
 def assert_closed_through_restarts(cluster, wiped):

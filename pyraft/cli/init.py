@@ -1,0 +1,88 @@
+"""The ``init`` command, which lets a waiting member found a cluster. ``core/state/founding.py`` has the protocol."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sys
+import time
+from argparse import Namespace
+from contextlib import suppress
+
+from .._advice import to_cli_advice
+from ..core.state.founding import FOUNDED, POLL_SECONDS, WAITING_FILE
+from ..logstore._lmdb.directory import store_exists
+from .exit_codes import NEGATIVE, SUCCESS, ExitError
+from .output import print_out, print_safely, printable
+
+_READ_SECONDS = 0.05
+_SILENT_SECONDS = 5.0
+"""How long a member may take to notice the lock. One that was killed has left its file behind, and never does."""
+_MAX_REPORT_BYTES = 65536
+_SILENT = "the member does not respond. Check that it is running, and repeat the command"
+
+
+def init(options: Namespace) -> int:
+    """Let the member that waits in a directory found a cluster, and return once it has."""
+    fd = _open_waiting_file(os.path.abspath(options.directory))
+    try:
+        outcome = _grant(fd, options.timeout)
+    finally:
+        os.close(fd)
+    if outcome != FOUNDED:
+        raise ExitError(NEGATIVE, f"no cluster was founded: {to_cli_advice(outcome)}")
+    print_out("done: the cluster is founded")
+    return SUCCESS
+
+
+def _open_waiting_file(directory: str) -> int:
+    try:
+        return os.open(os.path.join(directory, WAITING_FILE), os.O_RDONLY | os.O_NONBLOCK)
+    except PermissionError as error:
+        reason = f"{error.strerror}. Run this command as the member's user"
+    except (FileNotFoundError, NotADirectoryError):
+        reason = _why_nobody_waits(directory)
+    except OSError as error:
+        reason = str(error)
+    raise ExitError(NEGATIVE, f"cannot found a cluster in {directory}: {reason}")
+
+
+def _why_nobody_waits(directory: str) -> str:
+    if not store_exists(directory):
+        return (
+            "no member has opened this directory. Start all members first. Each one then logs the command to run "
+            "on its machine"
+        )
+    return (
+        "no member is waiting there. Either it is not running, or it already has a cluster, or it was started "
+        "without a list of members, or it needs no such command because all members are on loopback. See its log, "
+        "or `pyraft status`"
+    )
+
+
+def _grant(fd: int, timeout: float) -> str:
+    """Hold the lock until the member ends its wait or the time is up, and return the member's last report."""
+    started, stale, shown = time.monotonic(), _read(fd), ""
+    while _is_waiting(fd):
+        with suppress(BlockingIOError):  # The member is testing the lock.
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        time.sleep(_READ_SECONDS)
+        report, elapsed = _read(fd), time.monotonic() - started
+        if elapsed >= (min(timeout, _SILENT_SECONDS) if report == stale else timeout):
+            fcntl.flock(fd, fcntl.LOCK_UN)
+            time.sleep(2 * POLL_SECONDS)  # The member may have seen the lock at the last moment.
+            break
+        if report != stale and report[1] not in (shown, FOUNDED) and elapsed > 1 and _is_waiting(fd):
+            shown = report[1]
+            print_safely(f"waiting: {printable(to_cli_advice(shown))}", sys.stderr)
+    report = _read(fd)
+    return _SILENT if report == stale else report[1]
+
+
+def _is_waiting(fd: int) -> bool:
+    return os.fstat(fd).st_nlink > 0
+
+
+def _read(fd: int) -> tuple[int, str]:
+    """Return the time and the text of the member's latest report."""
+    return os.fstat(fd).st_mtime_ns, os.pread(fd, _MAX_REPORT_BYTES, 0).decode(errors="replace")

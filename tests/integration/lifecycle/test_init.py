@@ -1,0 +1,220 @@
+"""Beyond loopback, empty members found a cluster only while ``pyraft init`` runs."""
+
+import fcntl
+import os
+from contextlib import ExitStack
+from math import inf
+
+import pytest
+
+from pyraft import Configuration, Raft, ReadTimeoutError, Store
+from pyraft._addresses import is_loopback_address
+from pyraft.configuration import Server as Member
+from pyraft.configuration import Suffrage
+from pyraft.core.state.founding import FOUNDED, WAITING_FILE
+from pyraft.server import Server
+from pyraft.transport import TcpTransport
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import send_http
+from tests.support.ports import free_addresses
+from tests.support.serve_processes import pyraft
+
+
+@pytest.fixture(autouse=True)
+def real_network(monkeypatch):
+    monkeypatch.setattr("pyraft._open.is_loopback_address", lambda address: False)
+    for module in "core.roles.discovery", "cli.init":
+        monkeypatch.setattr(f"pyraft.{module}.POLL_SECONDS", 0.02)
+
+
+@pytest.fixture
+def start(tmp_path):
+    with ExitStack() as stack:
+
+        def start(id, members, disk="disk", joining=False, **settings):
+            listed = members if isinstance(members, Configuration) else Configuration.of_voters(members)
+            raft = Raft.open(
+                tmp_path / disk / id,
+                id=id,
+                fsm=Store(),
+                bootstrap=listed,
+                transport=TcpTransport(listed.find(id).address),
+                config=config(0.1, **settings),
+                joining=joining,
+            )
+            return stack.enter_context(raft)
+
+        yield start
+
+
+def addresses(count):
+    return {f"n{number}": address for number, address in enumerate(free_addresses(count), 1)}
+
+
+def wait_for_problem(raft, text):
+    eventually(lambda: text in "; ".join(raft.status().problems), f"the status says {text!r}")
+
+
+def wait_until_it_asks(raft):
+    wait_for_problem(raft, "very first start")
+
+
+def refusal(capsys, directory, *options):
+    pyraft("init", directory, *options, code=1)
+    return capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "host", ["127.0.0.1", "127.8.0.1", "[::1]", "localhost", "LocalHost", "n1.localhost"]
+)
+def test_loopback_address(host):
+    assert is_loopback_address(f"{host}:7000")
+
+
+@pytest.mark.parametrize(
+    "host", ["10.0.0.1", "0.0.0.0", "[::]", "db1", "127.example.com", "localhost.example", ""]
+)
+def test_other_address(host):
+    assert not is_loopback_address(f"{host}:7000")
+
+
+def test_one_address_beyond_loopback_is_enough_to_wait(tmp_path, start, monkeypatch):
+    members = addresses(2)
+    monkeypatch.setattr("pyraft._open.is_loopback_address", lambda address: address == members["n1"])
+    first, _ = (start(id, members) for id in members)
+    wait_until_it_asks(first)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_one_command_founds_the_cluster_and_lost_disks_do_not(tmp_path, start, caplog, capsys, count):
+    members, home = addresses(count), tmp_path / "disk" / "n1"
+    servers = [start(id, members) for id in members]
+    for raft in servers:
+        wait_until_it_asks(raft)
+    command = f"run `pyraft init {home}`"
+    assert command in "".join(servers[0].status().problems)
+    eventually(lambda: command in caplog.text, "the member logs the command")
+    assert not any(raft.status().last_index for raft in servers)
+
+    assert "founded" in pyraft("init", home)
+    for raft in servers:
+        raft.read_index(WAIT_TIMEOUT).result()
+    assert not list(tmp_path.glob(f"disk/*/{WAITING_FILE}"))
+    assert "no member is waiting" in refusal(capsys, home)
+
+    for raft in servers:
+        raft.shutdown().result(WAIT_TIMEOUT)
+    for raft in [start(id, members, "not mounted") for id in members]:
+        wait_until_it_asks(raft)
+        assert not raft.status().last_index
+
+
+def test_command_is_quoted_and_absolute(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    members = addresses(1)
+    with Raft.open("my data", id="n1", fsm=Store(), bootstrap=members, address=members["n1"]) as raft:
+        wait_for_problem(raft, f"`pyraft init '{tmp_path.resolve()}/my data'`")
+
+
+def test_command_before_the_start_creates_nothing(tmp_path, capsys):
+    for directory in tmp_path, tmp_path / "missing":
+        assert "Start all members first" in refusal(capsys, directory)
+    assert not list(tmp_path.iterdir())
+
+
+def test_lock_from_before_the_start_permits_nothing(tmp_path, start, capsys):
+    home = tmp_path / "disk" / "n1"
+    home.mkdir(parents=True)
+    (home / WAITING_FILE).write_text(FOUNDED)  # as in an image of a member that was killed
+    assert "does not respond" in refusal(capsys, home, "--timeout", "0.1")
+    with (home / WAITING_FILE).open() as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        raft = start("n1", addresses(1))
+        wait_until_it_asks(raft)
+        assert not os.fstat(file.fileno()).st_nlink and not raft.status().last_index
+
+
+def test_deleted_file_is_created_again(tmp_path, start):
+    wait_until_it_asks(start("n1", addresses(1)))
+    (file := tmp_path / "disk" / "n1" / WAITING_FILE).unlink()
+    eventually(file.exists, "the member announces itself again")
+    pyraft("init", file.parent)
+
+
+def test_failed_command_names_the_silent_voter_and_leaves_no_permission(tmp_path, start, capsys):
+    members, home = addresses(2), tmp_path / "disk" / "n1"
+    first = start("n1", members)
+    eventually((home / WAITING_FILE).exists, "the member waits")
+    eventually(
+        lambda: "response from n2" in refusal(capsys, home, "--timeout", "0.2"), "the command says why"
+    )
+    start("n2", members)
+    wait_until_it_asks(first)
+    assert not first.status().last_index
+
+
+def test_different_lists_are_reported_before_and_by_the_command(tmp_path, start, capsys):
+    members = addresses(3)
+    first = start("n1", {id: members[id] for id in ("n1", "n2")})
+    start("n2", members)
+    wait_for_problem(first, "different initial configuration")
+    home = tmp_path / "disk" / "n1"
+    eventually(lambda: "same --members" in refusal(capsys, home, "--timeout", "0.2"), "the command says why")
+    assert not first.status().last_index
+
+
+def test_only_a_voter_takes_the_command(tmp_path, start, capsys):
+    own, other = free_addresses(2)
+    members = Configuration((Member("n1", own), Member("n2", other, Suffrage.NONVOTER)))
+    start("n1", members)
+    observer = start("n2", members)
+    wait_for_problem(observer, "non-voter")
+    home = tmp_path / "disk"
+    eventually(
+        lambda: "non-voter" in refusal(capsys, home / "n2", "--timeout", "0.2"), "the command says why"
+    )
+    pyraft("init", home / "n1")
+    observer.read_index(WAIT_TIMEOUT).result()
+
+
+def test_explicit_false_needs_the_command_on_each_voter(tmp_path, start):
+    members = addresses(2)
+    first, second = (start(id, members, allow_new_cluster=False) for id in members)
+    for raft in first, second:
+        wait_for_problem(raft, "every other voter needs its own command")
+    pyraft("init", tmp_path / "disk" / "n1")
+    with pytest.raises(TimeoutError):
+        first.wait_for_leader(0.5)
+    assert not second.status().last_index
+    pyraft("init", tmp_path / "disk" / "n2")
+    first.read_index(WAIT_TIMEOUT).result()
+
+
+def test_explicit_true_needs_no_command_unless_the_member_is_joining(start):
+    start("n1", addresses(1), allow_new_cluster=True).read_index(WAIT_TIMEOUT).result()
+    wait_until_it_asks(start("n1", addresses(1), "other disk", joining=True, allow_new_cluster=True))
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_wiped_founder_with_a_list_of_one_rejoins_the_cluster_that_grew_from_it(tmp_path, start, count):
+    members = addresses(count)
+    alone = {"n1": members["n1"]}
+    first = start("n1", alone, allow_new_cluster=True)
+    first.read_index(WAIT_TIMEOUT).result()
+    for id in list(members)[1:]:
+        start(id, {id: members[id]})
+        first.add_voter(id, members[id]).result(WAIT_TIMEOUT)
+    index = first.status().last_index
+    first.shutdown().result(WAIT_TIMEOUT)
+    assert start("n1", alone, "new disk").read_index(WAIT_TIMEOUT).result() >= index
+
+
+def test_waiting_server_serves_no_empty_state_and_hides_its_path(tmp_path):
+    members = addresses(1)
+    with Server(tmp_path, id="n1", address=members["n1"], clients="127.0.0.1:0", bootstrap=members) as server:
+        wait_until_it_asks(server.raft)
+        response = send_http(server, "GET", "/v1/ready")
+        assert response.status == 503
+        assert b"pyraft init" in response.body and os.fsencode(tmp_path) not in response.body
+        with server.client(timeout=0.2) as client, pytest.raises(ReadTimeoutError):
+            client.get("key", max_age=inf).result()
