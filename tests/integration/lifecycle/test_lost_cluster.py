@@ -157,7 +157,8 @@ def test_first_list_founds_a_cluster_only_if_allowed(tmp_path, shape, peers, ent
         )
         stack.enter_context(member)
         raft = member.raft if create is Server else member
-        if is_allowed and (peers == "bootstrapped" or not options.keys() & {"join", "joining"}):
+        follows_a_voter = peers == "bootstrapped" and members.is_voter("n2")
+        if is_allowed and (follows_a_voter or not options.keys() & {"join", "joining"}):
             assert_founded(raft, members)
             return
         # The status names the setting even before discovery begins. Only the main thread can refuse this call.

@@ -75,10 +75,13 @@ def test_candidate_that_has_voted_rejects_a_rival_for_that_term_only():
         assert [response.granted for response in responses] == [False, True]
 
 
-def test_empty_voter_that_is_not_joining_votes():
+def test_empty_voter_does_not_stand_in_for_one_that_is_down():
     with WriteScript() as (script, n1, n2, n3):
         script.crash(n1)
         script.renew(n3)
+        script.campaign(n2)
+        assert not is_leading(n2)
+        script.restart(n1)
         script.elect(n2)
 
 

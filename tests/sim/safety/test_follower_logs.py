@@ -8,15 +8,16 @@ from itertools import combinations_with_replacement
 import pytest
 
 from pyraft.configuration import Configuration
-from pyraft.core.roles.vote_guard import must_screen
+from pyraft.core.roles.vote_guard import must_screen, screen_candidate
 from pyraft.core.rpc_handlers import handle_request, with_sender
 from pyraft.core.rules.election import MAX_TERM, CatchUpTarget, HardState, may_have_participated
 from pyraft.core.rules.membership import Configurations
 from pyraft.core.rules.replication import agreement_bound, next_index_after_hint
-from pyraft.errors import CorruptStoreError, TransportError
+from pyraft.errors import CorruptStoreError, TransportError, UnsupportedProtocolError
 from pyraft.logstore import InmemStore
 from pyraft.messages import OLDEST_ACCEPTED_PROTOCOL_VERSION, RpcHeader
 from pyraft.snapshots.base import SnapshotMeta
+from pyraft.transport.base import IncomingRpc
 from tests.support.logs import entries, last_position
 from tests.support.nodes import S1_TO_S3, append_request, pre_vote_request, server, vote_request
 
@@ -144,12 +145,43 @@ def test_time_spent_storing_entries_does_not_count_as_the_leaders_silence():
     assert not handle_request(node, vote_request(6, (1, 1), "s3")).granted
 
 
-def test_new_server_screens_candidates_until_it_has_the_committed_entries():
+def test_new_server_screens_candidates_until_it_has_an_entry_of_the_leaders_term():
     node = server(configuration=Configuration())
     handle_request(node, request(4, 4, commit=4))
-    assert must_screen(node, vote_request(6, (4, 3)))
     handle_request(node, request(0, 4, commit=4))
+    assert must_screen(node, vote_request(6, (4, 3)))
+    assert not must_screen(node, vote_request(6, (5, 5)))
+    handle_request(node, request(4, 5, commit=4))
     assert node.state.hard_state.catch_up is None
+
+
+@pytest.mark.parametrize("is_joining", [False, True])
+def test_empty_server_without_a_list_screens_all_but_a_first_leader(is_joining):
+    node = server(configuration=Configuration(), term=2, voted_for="s2")
+    node.is_joining = is_joining
+    assert must_screen(node, vote_request(3, (2, 2), "s3"))
+    assert must_screen(node, vote_request(3, (1, 1), "s3")) == is_joining
+    assert must_screen(node, vote_request(3, (9, 2), "s2")) == is_joining
+
+
+@pytest.mark.parametrize(
+    ("error", "lineage", "is_joining", "is_admitted"),
+    [
+        (UnsupportedProtocolError, b"", False, True),
+        (UnsupportedProtocolError, b"", True, False),
+        (UnsupportedProtocolError, b"from pyraft", False, False),
+        (TransportError, b"", False, False),
+    ],
+)
+def test_only_a_go_candidate_may_leave_its_voters_unreported(error, lineage, is_joining, is_admitted):
+    def ask_standing(candidate, timeout):
+        raise error("no report")
+
+    node, admitted, responses = server(configuration=Configuration()), [], []
+    node.is_joining, node.ask_standing = is_joining, ask_standing
+    rpc = IncomingRpc(replace(vote_request(3, (2, 2)), lineage=lineage), responses.append)
+    screen_candidate(node, rpc, admitted.append)
+    assert (len(admitted), len(responses)) == (is_admitted, not is_admitted)
 
 
 @pytest.mark.parametrize("compacted", [0, 3])
