@@ -99,6 +99,16 @@ def _is_no_content(response: HttpResponse) -> bool:
     return response.status == 204
 
 
+def decode_json(body: bytes) -> Any:
+    """Decode a response, or raise ``ExitError``. Over HTTP/1.0, only its syntax reveals that it was cut off."""
+    try:
+        return json.loads(body)
+    except ValueError as error:
+        raise ExitError(
+            NOT_APPLIED, f"the response was cut off, or is not JSON ({error}). Retry, and check any proxy"
+        ) from error
+
+
 class RejectedError(ExitError):
     """A request was rejected for a reason that a retry cannot fix."""
 
@@ -261,7 +271,7 @@ class ClusterClient:
 
     def get_json(self, path: str) -> Any:
         """GET ``path`` with failover, and return the decoded body."""
-        return json.loads(self.request("GET", path).body)
+        return decode_json(self.request("GET", path).body)
 
     def _send_with_timeout(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         """Send a request that tells the server how long it may take."""

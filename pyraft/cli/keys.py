@@ -130,20 +130,18 @@ def add(options: Namespace) -> int:
 
 
 def list_keys(options: Namespace) -> int:
-    client, after, rows = ClusterClient(options), "", []
-    checked_text("the prefix", options.prefix)
-    while True:
-        query = urlencode({"prefix": options.prefix, "after": after, "max_age": options.max_age})
-        page = client.get_json(f"/v1/keys?{query}")
-        for entry in page["keys"]:
-            if options.json:
-                print_streaming(entry)
-            else:
-                rows.append((entry["key"], entry["revision"], _short_value(entry)))
-        after = page.get("after", "")
-        if not after:
-            break
-    if not options.json:
+    query = urlencode({"prefix": checked_text("the prefix", options.prefix), "max_age": options.max_age})
+    page = ClusterClient(options).get_json(f"/v1/keys?{query}")
+    entries = page["keys"]
+    if "after" in page:  # A second page would show a later state.
+        from .data.export import read_entries
+
+        entries = read_entries(options)
+    if options.json:
+        for entry in entries:
+            print_streaming(entry)
+    else:
+        rows = [(entry["key"], entry["revision"], _short_value(entry)) for entry in entries]
         print_table(("KEY", "REVISION", "VALUE"), rows)
     return SUCCESS
 

@@ -6,18 +6,18 @@ could clash with a method of their subclasses.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 from ..log import Log
 from . import commands, extensions
 from .changes import Cell, Entry, Page
-from .semaphores import DelayClock, Grant, Item
+from .semaphores import DelayClock, Grant, Item, Summary
 from .session_table import SessionState
 from .sessions import Sessions
 from .store import Store
-from .table import Cells, PageLimits
+from .table import Cells, PageLimits, SortedMap
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ class SessionsInternals:
         self._sessions = sessions
 
     @property
-    def states(self) -> Mapping[int, SessionState]:
+    def states(self) -> dict[int, SessionState]:
         """The open sessions by ID. The FSM thread changes this mapping, so iterate only over a copy of its keys."""
         return self._sessions._table.open
 
@@ -107,11 +107,29 @@ class StoreInternals:
         with self._store._lock:
             return self._store._index, self._store._table.cells.copy(prefix)
 
-    def capture_cells(self, prefix: str, find: Callable[[int], T]) -> tuple[int, Cells, dict[int, T]]:
-        """Return the log index, the sorted keys under ``prefix``, and ``find(session)`` for their sessions."""
+    def capture_cells(self, prefix: str, capture: Callable[[], T]) -> tuple[int, Cells, T]:
+        """Return the log index, the keys under ``prefix``, and the result of ``capture`` as of the same index."""
         with self._store._lock:
-            cells = self._store._table.cells.copy(prefix)
-            return self._store._index, cells, {id: find(id) for id in self._store._table.sessions_of(cells)}
+            return self._store._index, self._store._table.cells.copy(prefix), capture()
+
+    def copy_locks(self, prefix: str = "") -> SortedMap[Summary]:
+        """Return the summaries of the locks under ``prefix``."""
+        with self._store._lock:
+            return self._store._semaphores.copy_locks(prefix)
+
+    def copy_queues(self, prefix: str = "") -> SortedMap[Summary]:
+        """Return the summaries of the queues under ``prefix``."""
+        with self._store._lock:
+            return self._store._semaphores.copy_queues(prefix)
+
+    def copy_dead(self, name: str) -> list[tuple[int, bytes, int, str]]:
+        """Return the fields of a queue's dead letters in any order, or raise ``CommandFailedError`` for a lock."""
+        return self._store._copy_dead(name)
+
+    def top_holders(self, limit: int, max_names: int) -> dict[int, tuple[int, list[str]]]:
+        """Return the sessions with the most grants, each with their number and the names of the oldest ones."""
+        with self._store._lock:
+            return self._store._semaphores.top_holders(limit, max_names)
 
     def get_with_owner(self, key: str, find: Callable[[int], T]) -> tuple[Entry | None, int, T | None]:
         """Return the entry and the session of ``key``, and ``find(session)`` as of the same log index."""

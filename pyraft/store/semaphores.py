@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from heapq import heappop, heappush, nsmallest
+from heapq import heappop, heappush, nlargest
 from itertools import chain, count, islice, takewhile
 from math import ceil
 from typing import Any, NamedTuple
@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 from .changes import OVERHEAD
 from .commands import MAX_DELAY
 from .session_table import SessionState, SessionTable
-from .table import sorted_in_pieces
+from .table import SortedMap, sorted_in_pieces
 from .versions import QUEUE_BACKOFF
 
 MAX_TICKETS = 100_000
@@ -39,6 +39,11 @@ FIRST_DELAYED_ATTEMPT = 3
 
 _MAX_BACKOFF_FACTOR = 60
 """How far a consumer's backoff grows. The delays are replicated state, so a change needs a cluster version."""
+
+_LISTED_REQUESTERS = 10
+"""The number of holders, and of waiters, in a ``Summary``."""
+_MAX_OUTDATED = 1000
+"""The number of outdated summaries at which a command renews them, so that a reader never has more to renew."""
 
 # The errors of dead letters whose consumer reported none. They are replicated state, so never change them.
 SESSION_ENDED = "the consumer's session ended before it acknowledged the item"
@@ -137,6 +142,25 @@ class QueueSize(NamedTuple):
     delayed: int = 0
     in_progress: int = 0
     dead: int = 0
+
+
+class Summary(NamedTuple):
+    """What a listing shows of a lock or queue. It is immutable, so that listings can share it."""
+
+    name: str
+    slots: int
+    size: QueueSize
+    waiting: int
+    holders: tuple[Requester, ...]
+    waiters: tuple[Requester, ...]
+
+    def as_info(self) -> SemaphoreInfo:
+        """Return the public form of this summary."""
+        ready, delayed, held, _ = self.size
+        free = self.slots - held if self.slots else ready + delayed
+        return SemaphoreInfo(
+            self.name, self.slots, free, held, self.waiting, [*self.holders], [*self.waiters]
+        )
 
 
 class DeadLetter(NamedTuple):
@@ -353,12 +377,11 @@ class Semaphore:
                 heappush(self.free, item)
         return 0
 
-    def summarize(self, name: str, limit: int) -> SemaphoreInfo:
+    def summarize(self, name: str, limit: int) -> Summary:
         """Return a summary that lists a limited number of holders and waiters."""
-        free = self.slots - len(self.granted) if self.slots else len(self.free) + len(self.delayed)
-        holders = [grant.requester for grant in islice(self.granted.values(), limit)]
-        waiters = list(islice(self.waiters.values(), limit))
-        return SemaphoreInfo(name, self.slots, free, len(self.granted), len(self.waiters), holders, waiters)
+        holders = tuple([grant.requester for grant in islice(self.granted.values(), limit)])
+        waiters = tuple(islice(self.waiters.values(), limit))
+        return Summary(name, self.slots, self.size(), len(self.waiters), holders, waiters)
 
     def size(self) -> QueueSize:
         """Return the number of a queue's items in each state."""
@@ -405,6 +428,9 @@ class SemaphoreTable:
         self._semaphores: dict[str, Semaphore] = {}
         self._tickets_by_session: dict[int, set[tuple[str, int]]] = {}
         self._grants_by_session: dict[int, _Timeline] = {}
+        self._locks: SortedMap[Summary] = SortedMap()
+        self._queues: SortedMap[Summary] = SortedMap()
+        self._outdated: dict[str, None] = {}  # The names that have changed since their summaries were made.
 
     def slots(self, name: str) -> int | None:
         """Return the number of slots of a lock, 0 for a queue, or None if the name is not in use."""
@@ -577,11 +603,36 @@ class SemaphoreTable:
         semaphore = self._semaphores.get(name)
         return QueueSize() if semaphore is None else semaphore.size()
 
-    def dead_letters(self, name: str, after: int, limit: int) -> list[DeadLetter]:
-        """Return the first dead letters of a queue whose ids are greater than ``after``."""
+    def copy_dead(self, name: str) -> list[_PlainLetter]:
+        """Return the fields of a queue's dead letters, in any order."""
         semaphore = self._semaphores.get(name)
-        dead = {} if semaphore is None else semaphore.dead
-        return [DeadLetter(*dead[id]) for id in nsmallest(limit, (id for id in dead if id > after))]
+        return [] if semaphore is None else list(semaphore.dead.values())
+
+    def copy_locks(self, prefix: str = "") -> SortedMap[Summary]:
+        """Return a point-in-time copy of the summaries of the locks under ``prefix``, without visiting each lock."""
+        self._renew_summaries()
+        return self._locks.copy(prefix)
+
+    def copy_queues(self, prefix: str = "") -> SortedMap[Summary]:
+        """Return the same as ``copy_locks``, but for the queues."""
+        self._renew_summaries()
+        return self._queues.copy(prefix)
+
+    def _mark_changed(self, name: str) -> None:
+        self._outdated[name] = None
+        if len(self._outdated) >= _MAX_OUTDATED:
+            self._renew_summaries()
+
+    def _renew_summaries(self) -> None:
+        for name in self._outdated:
+            semaphore = self._semaphores.get(name)
+            # A name can pass from a lock to a queue, or back, between two renewals.
+            for summaries, is_for_locks in (self._locks, True), (self._queues, False):
+                if semaphore is not None and bool(semaphore.slots) == is_for_locks:
+                    summaries.swap(name, semaphore.summarize(name, _LISTED_REQUESTERS))
+                else:
+                    summaries.discard(name)
+        self._outdated.clear()
 
     def has_extras(self) -> bool:
         """Return whether any queue has state that requires cluster version 3."""
@@ -617,6 +668,18 @@ class SemaphoreTable:
         keys = _added_after(self._grants_by_session.get(session, OrderedDict()), after)
         grants = (self.get_grant(name, ticket) for name, ticket in sorted(keys))
         return [grant for grant in grants if grant]
+
+    def grant_count(self) -> int:
+        """Return the number of locks and queue items that are held."""
+        return sum(map(len, self._grants_by_session.values()))
+
+    def top_holders(self, limit: int, max_names: int) -> dict[int, tuple[int, list[str]]]:
+        """Return the sessions with the most grants, each with their number and the names of the oldest ones."""
+        grants = self._grants_by_session
+        return {
+            session: (len(grants[session]), [name for name, _ in islice(grants[session], max_names)])
+            for session in nlargest(limit, grants, key=lambda session: len(grants[session]))
+        }
 
     def holders(self, name: str) -> list[Holder]:
         """Return the holders of a semaphore, oldest grant first."""
@@ -687,6 +750,7 @@ class SemaphoreTable:
             self._record_grant(name, ticket, semaphore.granted[ticket])
         if semaphore.is_idle():
             del self._semaphores[name]
+        self._mark_changed(name)
 
     def _record_grant(self, name: str, ticket: int, grant: _GrantState) -> None:
         self._grants_by_session.setdefault(grant.requester.session, OrderedDict())[name, ticket] = grant.token
@@ -739,6 +803,7 @@ class SemaphoreTable:
         if not slots:
             held = (grant.item for grant in semaphore.granted.values())
             self.bytes += sum(map(_size, chain(semaphore.free, semaphore.delayed.values(), held)))
+        self._mark_changed(name)
 
     def _restore_extras(
         self,

@@ -22,6 +22,7 @@ QUICK = (
     "tests/integration/client/test_failover.py",
     "tests/integration/client/test_future_misuse.py",
     "tests/integration/client/test_generated_fields.py",
+    "tests/integration/client/test_long_lists.py",
     "tests/integration/lifecycle/test_changed_replay.py::test_previous_code_repairs_the_state_after_restarts_snapshots_and_backups",
     "tests/integration/lifecycle/test_check_reads.py",
     "tests/integration/lifecycle/test_empty_paths.py",

@@ -6,6 +6,7 @@ corrupt backup prints nothing.
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sys
@@ -15,8 +16,8 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from tempfile import TemporaryFile
-from typing import BinaryIO
+from tempfile import SpooledTemporaryFile, TemporaryFile
+from typing import IO, Any, BinaryIO
 from urllib.parse import urlencode
 
 from ...errors import CorruptStoreError, RaftError, SnapshotFailedError, UnsupportedProtocolError
@@ -30,6 +31,8 @@ from ..output import ProgressLine, print_safely, print_server_warning, printable
 
 _IDLE_TIMEOUT = 60.0
 _RETRY_DELAY = 0.2
+_MEMORY_BYTES = 256 << 20
+"""A smaller list stays in memory, because a container may have no writable directory."""
 
 
 def export(options: Namespace) -> int:
@@ -57,6 +60,17 @@ def export(options: Namespace) -> int:
     return SUCCESS
 
 
+def read_entries(options: Namespace) -> Iterator[dict[str, Any]]:
+    """Yield the keys that start with the prefix as ``GET /v1/keys`` lists them, but all as of one log index."""
+    with SpooledTemporaryFile(_MEMORY_BYTES) as spool:
+        with _explain_full_disk():
+            _download(options, spool)
+        spool.seek(0)
+        for entry in map(json.loads, spool):
+            entry.pop("ephemeral", None)
+            yield entry
+
+
 def count_keys(count: int) -> str:
     """Format a number of keys."""
     return f"{count} key{'' if count == 1 else 's'}"
@@ -74,7 +88,7 @@ def _explain_full_disk() -> Iterator[None]:
         ) from error
 
 
-def _download(options: Namespace, spool: BinaryIO) -> int:
+def _download(options: Namespace, spool: IO[bytes]) -> int:
     """Write a complete export to ``spool``, and return its log index."""
     client = ClusterClient(options)
     query = {"prefix": options.prefix, "max_age": options.max_age, "timeout": options.timeout / 2}

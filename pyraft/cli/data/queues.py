@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
 from ...client.http.transport import HttpRequest
 from ...store import QueueSize, commands
-from ..cluster import ClusterClient, checked_text
-from ..exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
+from ..cluster import ClusterClient, RejectedError, checked_text, decode_json
+from ..exit_codes import NEGATIVE, NOT_APPLIED, SUCCESS, USAGE, ExitError
 from ..keys import read_value, shorten
 from ..output import confirm, print_json, print_out, print_streaming, print_table
 from ..session import apply_write, decode_number
 
 _SIZE_HEADERS = ("NAME", "READY", "DELAYED", "IN PROGRESS", "DEAD")
+_IDLE_TIMEOUT = 60.0
 
 _Row = dict[str, Any]
 
@@ -97,13 +98,32 @@ def _apply(
     return apply_write(ClusterClient(options), encode, HttpRequest(method, target, body), decode_number)
 
 
-def _list(options: Namespace, path: str, field: str, **parameters: object) -> Iterator[_Row]:
-    client, after = ClusterClient(options), None
-    while True:
-        page = client.get_json(_target(path, **parameters, after=after, max_age=options.max_age))
-        yield from page[field]
-        if (after := page.get("after")) is None:
-            return
+def _list(options: Namespace, path: str, field: str, **parameters: object) -> list[_Row]:
+    """Return all rows of a list, as they were at one log index."""
+    client, target = ClusterClient(options), partial(_target, path, **parameters, max_age=options.max_age)
+    page = client.get_json(target())
+    rows: list[_Row] = page[field]
+    if "after" in page:  # A second page would show a later state, so ask for everything in one response.
+        try:
+            page = _download(client, target(limit="all", timeout=options.timeout / 2))
+            rows = page[field]
+        except RejectedError as error:
+            if (
+                error.code != USAGE
+            ):  # A member of the previous release rejects this limit, and has only pages.
+                raise
+    while "after" in page:
+        page = client.get_json(target(after=page["after"]))
+        rows += page[field]
+    return rows
+
+
+def _download(client: ClusterClient, target: str) -> Any:
+    try:
+        with client.download(target, _IDLE_TIMEOUT) as response:
+            return decode_json(b"".join(iter(partial(response.read, 1 << 16), b"")))
+    except OSError as error:
+        raise ExitError(NOT_APPLIED, f"the list was cut off: {error}. Retry the command") from error
 
 
 def _print(

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from io import BytesIO
 from typing import Any
 
-from ...errors import ConfigError, OutcomeUnknownError, RaftError
+import msgpack
+
+from ...errors import ConfigError, OutcomeUnknownError, RaftError, TransportError
 from ...store.codec import read_answer, unpack
 from .transport import Endpoint, HttpResponse
 
@@ -31,3 +34,20 @@ def decode_fields(endpoint: Endpoint, response: HttpResponse, count: int) -> lis
     if not isinstance(fields, list) or len(fields) < count or fields[0] != 1:
         raise OutcomeUnknownError(f"{endpoint} sent a response that is not in pyraft's format")
     return fields
+
+
+def decode_listing(endpoint: Endpoint, response: HttpResponse) -> tuple[int, tuple[Any, RaftError | None]]:
+    """Decode a series of responses with one page each. Return their index, and one result that has all rows.
+
+    The rows are decoded as they are consumed, because one long call into C would stop the other threads.
+
+    Raises:
+        TransportError: The series lacks its last response, which is the only one without a fourth field.
+    """
+    frames = [frame for frame in msgpack.Unpacker(BytesIO(response.body), max_buffer_size=0)]
+    match frames:
+        case [*_, [1, int(index), [bytes(result)]]]:
+            last_page, error = decode_result(result)
+            rows = (row for frame in frames for row in read_answer(frame[2][0])[0])
+            return index, ([rows, last_page[1]], None) if error is None else (None, error)
+    raise TransportError(f"the list from {endpoint} was cut off")

@@ -91,7 +91,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
 
     Reads use a local cache, which reflects this mapping's own writes immediately and other clients' writes
     shortly afterward. Writes block until they are committed. Each read decodes a new object, so assign a
-    modified value back to store it.
+    modified value back to store it. A write makes its key permanent, even if the key had a TTL.
 
     A coroutine must not block, so it awaits ``load`` before the first read, and writes with ``put``, ``delete``
     and ``write``.

@@ -180,10 +180,15 @@ class KeyAges:
             page.entries[position] = self._with_ttl(page.entries[position], session, state)
         return page
 
-    def capture(self, prefix: str) -> tuple[int, Cells, dict[int, float | None]]:
-        """Return the log index, all keys under ``prefix``, and their remaining TTLs by session."""
-        index, cells, owners = self._keys.capture_cells(prefix, self._find_session)
-        return index, cells, {session: self._remaining(session, state) for session, state in owners.items()}
+    def capture(self, prefix: str) -> tuple[int, Cells, Callable[[int], float | None]]:
+        """Return the log index, all keys under ``prefix``, and a function from a key's session to its remaining TTL."""
+        # Every key may have a session of its own, so the TTLs are computed only as the keys are read.
+        index, cells, states = self._keys.capture_cells(prefix, lambda: self._table.states.copy())
+        return (
+            index,
+            cells,
+            lambda session: self._remaining(session, states.get(session)) if session else None,
+        )
 
     def _find_session(self, session: int) -> SessionState | None:
         return self._table.states.get(session)

@@ -23,7 +23,7 @@ _LOCAL: dict[type, set[str]] = {
     SessionTable: {"changes", "repeated", "ended"},
     Store: {"_recent_bytes", "_lock", "_watchers", "_replaced_index", "_epoch", "_history"},
     KeyTable: {"emptied_sessions"},  # Between batches, it lists only sessions that have ended.
-    SemaphoreTable: {"failing"},
+    SemaphoreTable: {"failing", "_locks", "_queues", "_outdated"},  # See ``_observable`` for the summaries.
 }
 """The attributes that may differ between servers."""
 
@@ -84,8 +84,15 @@ def _has_no_equality(value: object) -> bool:
 
 def _observable(value: object) -> dict[str, Any]:
     local = {name for kind in type(value).__mro__ for name in _LOCAL.get(kind, ())}
-    return {
+    observable = {
         name: _OBSERVABLE.get((type(value), name), lambda same: same)(attribute)
         for name, attribute in _attributes(value).items()
         if name not in local and not callable(attribute)  # The simulator wraps methods on the instance.
     }
+    if isinstance(value, SemaphoreTable):
+        # A restore sorts the holders, so only their number is the same.
+        summaries = [*value.copy_locks().values(), *value.copy_queues().values()]
+        observable["summaries"] = [
+            (*summary[:4], len(summary.holders), summary.waiters) for summary in summaries
+        ]
+    return observable

@@ -14,7 +14,6 @@ from pyraft import CorruptStoreError, Log, Sessions, Store
 from pyraft.store import commands, extensions, semaphores, table
 from pyraft.store.changes import CHANGE_OVERHEAD, OVERHEAD, pack_cell
 from pyraft.store.formats import digests, store_snapshot
-from pyraft.store.internals import StoreInternals
 from pyraft.store.table import Cells
 from pyraft.store.versions import raise_version
 from tests.unit.store.logs import feed, state_of
@@ -209,11 +208,3 @@ def test_history_of_small_changes_stays_within_its_limit(command):
         assert tracemalloc.get_traced_memory()[0] < 1 << 19
     finally:
         tracemalloc.stop()
-
-
-def test_export_finds_the_sessions_of_few_keys_and_of_many():
-    store = new_store()
-    expiring = [(commands.write({key: b""}, bound=True), extensions.do(ttl=5)) for key in ("a1", "b")]
-    feed(store, *expiring, commands.write({"a2": b""}))
-    assert StoreInternals(store).capture_cells("a", str)[2] == {1: "1"}
-    assert StoreInternals(store).capture_cells("", str)[2] == {1: "1", 2: "2"}

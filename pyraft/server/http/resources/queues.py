@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from heapq import nsmallest
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
-from ....store import SemaphoreInfo, Store, commands
-from ....store.semaphores import Requester
+from ....store import commands
+from ....store.internals import StoreInternals
+from ....store.semaphores import Requester, Summary
 from ...gateway.gateway import Gateway
+from ..listings import joined, json_list, paced, sorted_letters
 from ..messages import Request, Response, await_result, json_response
 from ..reads import read_store, require_store
 
 
 async def list_queues(gateway: Gateway, request: Request, name: str) -> Response:
     prefix, after, limit = request.query.get("prefix", ""), request.query.get("after", ""), _limit(request)
-    sizes = await read_store(gateway, request, Store.queues)
-    names = nsmallest(limit + 1, (name for name in sizes if name > after and name.startswith(prefix)))
-    rows = [{"name": name, **sizes[name]._asdict()} for name in names[:limit]]
-    return _page("queues", rows, "name", len(names) > limit)
+    queues = await read_store(gateway, request, lambda store: StoreInternals(store).copy_queues(prefix))
+    rows = ({"name": queue.name, **queue.size._asdict()} for queue in queues.values(after + "\0"))
+    return _list_by_name("queues", rows, limit)
 
 
 async def get_size(gateway: Gateway, request: Request, name: str) -> Response:
@@ -45,14 +47,18 @@ async def purge(gateway: Gateway, request: Request, name: str) -> Response:
 async def list_dead(gateway: Gateway, request: Request, name: str) -> Response:
     commands.check_key("the name", name)
     after, limit = request.number("after", 0, 0, commands.LARGEST_NUMBER), _limit(request)
+    if limit is None:
+        copy = await read_store(gateway, request, lambda store: StoreInternals(store).copy_dead(name))
+        return _stream("dead_letters", map(_describe_letter, await sorted_letters(copy, after)))
     letters, has_more = await read_store(
         gateway, request, lambda store: store.dead_letters(name, after, limit)
     )
-    rows = [
-        {"id": letter.id, "attempts": letter.attempts, "error": letter.error, **_text("item", letter.item)}
-        for letter in letters
-    ]
-    return _page("dead_letters", rows, "id", has_more)
+    return _page("dead_letters", [*map(_describe_letter, letters)], "id", has_more)
+
+
+def _describe_letter(letter: tuple[int, bytes, int, str]) -> dict[str, Any]:
+    id, item, attempts, error = letter
+    return {"id": id, "attempts": attempts, "error": error, **_text("item", item)}
 
 
 async def requeue_dead(gateway: Gateway, request: Request, name: str) -> Response:
@@ -65,21 +71,21 @@ async def purge_dead(gateway: Gateway, request: Request, name: str) -> Response:
 
 async def list_locks(gateway: Gateway, request: Request, name: str) -> Response:
     prefix, after, limit = request.query.get("prefix", ""), request.query.get("after", ""), _limit(request)
-    locks = await read_store(gateway, request, lambda store: store.locks(prefix, after, limit + 1))
-    return _page("locks", [_describe_lock(lock) for lock in locks[:limit]], "name", len(locks) > limit)
+    locks = await read_store(gateway, request, lambda store: StoreInternals(store).copy_locks(prefix))
+    return _list_by_name("locks", map(_describe_lock, locks.values(after + "\0")), limit)
 
 
-def _describe_lock(lock: SemaphoreInfo) -> dict[str, Any]:
-    def describe(requesters: list[Requester]) -> list[dict[str, Any]]:
+def _describe_lock(lock: Summary) -> dict[str, Any]:
+    def describe(requesters: tuple[Requester, ...]) -> list[dict[str, Any]]:
         return [{"session": session, **_text("note", note)} for session, note in requesters]
 
     return {
-        "name": lock.shelf,
+        "name": lock.name,
         "slots": lock.slots,
-        "held": lock.lent,
+        "held": lock.size.in_progress,
         "waiting": lock.waiting,
         "holders": describe(lock.holders),
-        "waiters": describe(lock.line),
+        "waiters": describe(lock.waiters),
     }
 
 
@@ -89,12 +95,24 @@ async def _apply(gateway: Gateway, request: Request, command: bytes) -> Response
     return Response(200, b"%d\n" % number, {"content-type": "text/plain"})
 
 
+def _list_by_name(field: str, rows: Iterator[dict[str, Any]], limit: int | None) -> Response:
+    if limit is None:
+        return _stream(field, rows)
+    page = [*islice(rows, limit + 1)]
+    return _page(field, page[:limit], "name", len(page) > limit)
+
+
+def _stream(field: str, rows: Iterator[dict[str, Any]]) -> Response:
+    return Response(200, b"", {"content-type": "application/json"}, paced(joined(json_list(field, rows))))
+
+
 def _page(field: str, rows: list[dict[str, Any]], cursor: str, has_more: bool) -> Response:
     return json_response(200, {field: rows, "after": rows[-1][cursor]} if has_more else {field: rows})
 
 
-def _limit(request: Request) -> int:
-    return request.number("limit", 1000, 1, 10_000)
+def _limit(request: Request) -> int | None:
+    """Return the number of rows in a page, or None if the caller wants all rows in one response."""
+    return None if request.query.get("limit") == "all" else request.number("limit", 1000, 1, 10_000)
 
 
 def _optional(request: Request, name: str) -> int | None:

@@ -32,4 +32,13 @@ MUTANTS = [
         "a watch receives the keys that delete_prefix removes",
         workload="service",
     ),
+    Mutant(
+        name="list-joins-pages",
+        file="client/recipes/listing.py",
+        before="if page[1] and len(page[0]) < limit:",
+        after="if False:",
+        source="an earlier defect: a long list was joined from pages of different log indexes",
+        workload="service",
+        script="tests/sim/safety/test_long_lists.py",
+    ),
 ]
