@@ -1,4 +1,4 @@
-"""``check_fsm`` warns of an attribute that a restore does not reproduce, and of nothing else."""
+"""``check_fsm`` fails for an attribute that a restore does not reproduce, and for nothing else."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import itertools
 import json
 import logging
 import random
+import re
 import sqlite3
 import subprocess
 import sys
@@ -29,7 +30,7 @@ import pytest
 from pyraft import FSM, Replicated, RetryCache, Sessions, command
 from pyraft.store import encode_call
 from pyraft.testing import check_fsm
-from pyraft.testing.conformance.attributes import warn_of_lost_attributes
+from pyraft.testing.conformance.attributes import check_attributes
 from pyraft.testing.conformance.fsm import _FsmFixture
 from pyraft.testing.conformance.objects import first_difference
 from tests.support.project import environment
@@ -75,11 +76,12 @@ class Wrapper(FSM):
         self.inner.restore(source)
 
 
-def warnings_of(factory, commands=COMMANDS):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+def losses_of(factory, commands=COMMANDS):
+    try:
         check_fsm(lambda: factory(), commands)  # A lambda is not run in subprocesses, which take long.
-    return [str(each.message) for each in caught if each.category is UserWarning]
+    except AssertionError as error:
+        return str(error).splitlines()
+    return []
 
 
 @dataclass
@@ -266,13 +268,15 @@ HARMLESS = {
 
 @pytest.mark.parametrize(("build", "rebuild", "evidence"), MISTAKES.values(), ids=MISTAKES)
 def test_mistake_is_named_with_its_first_part(build, rebuild, evidence):
-    [text] = warnings_of(lambda: Shop(build, rebuild))
+    [text] = losses_of(lambda: Shop(build, rebuild))
     assert text.startswith("Shop.extra differs after a restore: ") and evidence in text
 
 
 @pytest.mark.parametrize(("build", "rebuild"), HARMLESS.values(), ids=HARMLESS)
-def test_harmless_difference_gets_no_warning(build, rebuild):
-    assert warnings_of(lambda: Shop(build, rebuild)) == []
+def test_harmless_difference_passes(build, rebuild, recwarn, request):
+    assert losses_of(lambda: Shop(build, rebuild)) == []
+    is_hidden = request.node.callspec.id in ("keys that look alike", "a generator", "an endless iterable")
+    assert any("not fully compared" in str(each.message) for each in recwarn) == is_hidden
 
 
 @pytest.mark.parametrize(
@@ -280,9 +284,9 @@ def test_harmless_difference_gets_no_warning(build, rebuild):
     [Sessions, lambda fsm: Sessions(fsm, store=True), Wrapper, lambda fsm: Wrapper(Sessions(Wrapper(fsm)))],
 )
 def test_wrapped_class_is_checked_and_named(wrap):
-    [text] = warnings_of(lambda: wrap(Shop(dict)))
+    [text] = losses_of(lambda: wrap(Shop(dict)))
     assert text.startswith("Shop.extra differs")
-    assert warnings_of(lambda: wrap(Shop(dict, dict))) == []
+    assert losses_of(lambda: wrap(Shop(dict, dict))) == []
 
 
 @pytest.mark.parametrize("commands", [COMMANDS, COMMANDS[:1]])
@@ -291,7 +295,7 @@ def test_index_that_restore_does_not_clear_is_named(commands):
         shop = Shop(dict, lambda prices: shop.extra | prices)
         return shop
 
-    [text] = warnings_of(factory, commands)
+    [text] = losses_of(factory, commands)
     assert "in a used instance, extra[" in text and "but in a new instance it is missing" in text
 
 
@@ -305,7 +309,7 @@ def test_writer_that_is_not_flushed_is_named():
         def restore(self, source):
             self.prices = dict(map(json.loads, source))
 
-    [text] = warnings_of(lambda: Unflushed(lambda _: None))
+    [text] = losses_of(lambda: Unflushed(lambda _: None))
     assert text.startswith("Unflushed.prices differs")
 
 
@@ -330,7 +334,7 @@ def test_flags_and_a_full_retry_cache_get_no_warning():
             self.retries.restore(source)
             super().restore(source)
 
-    assert warnings_of(Careful) == []
+    assert losses_of(Careful) == []
 
 
 def test_each_attribute_has_its_own_warning_despite_references_to_the_state_machine():
@@ -344,7 +348,7 @@ def test_each_attribute_has_its_own_warning_despite_references_to_the_state_mach
             super().restore(source)
             self.helper = SimpleNamespace(owner=self)
 
-    assert [text.split()[0] for text in warnings_of(lambda: Two(dict))] == ["Two.extra", "Two.retries"]
+    assert [text.split()[0] for text in losses_of(lambda: Two(dict))] == ["Two.extra", "Two.retries"]
 
 
 def test_class_whose_snapshots_pyraft_writes_is_not_compared():
@@ -357,7 +361,7 @@ def test_class_whose_snapshots_pyraft_writes_is_not_compared():
             self.total += 1
 
     factory = Mock(side_effect=Tally)
-    warn_of_lost_attributes(_FsmFixture(factory, [encode_call(Tally.add)] * 3), 60)
+    check_attributes(_FsmFixture(factory, [encode_call(Tally.add)] * 3), 60)
     assert factory.call_count <= 3
 
 
@@ -384,15 +388,37 @@ LARGE = {
 def test_any_object_can_be_compared(make, is_seen):
     expected = make(1)
     assert first_difference(expected, expected, make(1), []) is None
-    difference = first_difference(expected, expected, make(2), [])
-    assert (difference is not None) == is_seen
+    skipped = []
+    difference = first_difference(expected, expected, make(2), [], lambda *part: skipped.append(part))
+    assert (difference is not None) == is_seen != bool(skipped)
     assert len("".join(difference or ())) < 500
 
 
 def test_comparison_gives_up_after_a_limited_amount_of_work(monkeypatch):
     expected = chain(1)
     monkeypatch.setattr("pyraft.testing.conformance.objects._MAX_PARTS", 1000)
-    assert first_difference(expected, expected, chain(2), []) is None
+    on_skip = Mock()
+    assert first_difference(expected, expected, chain(2), [], on_skip) is None
+    on_skip.assert_called_once_with("", "has more than 1,000 parts")
+
+
+def test_part_that_cannot_be_compared_gets_a_warning():
+    def connect(_):
+        return {"orders": sqlite3.Connection.__new__(sqlite3.Connection)}
+
+    with pytest.warns(
+        UserWarning, match=r"Shop.extra was not fully compared.*extra\['orders'\] is a Connection"
+    ):
+        assert losses_of(lambda: Shop(connect, connect)) == []
+
+
+@pytest.mark.parametrize("pattern", ["", ".*differs after", r"Shop\.", "Shop.other differs"])
+def test_filter_that_does_not_name_the_attribute_does_not_count(pattern):
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", pattern)
+        assert losses_of(lambda: Shop(dict))
+        warnings.filterwarnings("ignore", "Shop.extra differs")
+        assert not losses_of(lambda: Shop(dict))
 
 
 def count_calls(on_call):
@@ -403,7 +429,7 @@ def count_calls(on_call):
         on_call(next(numbers))
         return Shop(dict)
 
-    return warnings_of(factory), next(numbers)
+    return losses_of(factory), next(numbers)
 
 
 @pytest.mark.parametrize("error", [RuntimeError, SystemExit, pytest.fail.Exception])
@@ -413,7 +439,8 @@ def test_failure_of_a_further_run_keeps_the_earlier_findings(error):
             raise error("no more instances")
 
     expected, total = count_calls(lambda _: None)
-    assert count_calls(fail_at_the_end) == (expected, total)
+    with pytest.warns(UserWarning, match="not fully compared.*no more instances"):
+        assert count_calls(fail_at_the_end) == (expected, total)
 
 
 def test_interrupt_is_not_swallowed():
@@ -421,13 +448,13 @@ def test_interrupt_is_not_swallowed():
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        warn_of_lost_attributes(_FsmFixture(interrupt, COMMANDS), 60)
+        check_attributes(_FsmFixture(interrupt, COMMANDS), 60)
 
 
 def test_only_the_final_state_is_tried_once_the_time_is_up():
     restore = Mock(return_value={})
-    with pytest.warns(UserWarning, match="after 6 commands"):
-        warn_of_lost_attributes(_FsmFixture(lambda: Shop(dict, restore), COMMANDS), -1)
+    with pytest.raises(AssertionError, match="after 6 commands"):
+        check_attributes(_FsmFixture(lambda: Shop(dict, restore), COMMANDS), -1)
     assert restore.call_count == 1
 
 
@@ -448,16 +475,17 @@ def test_it():
 """
 
 
-def test_warning_passes_under_w_error_and_its_filter_silences_only_that_attribute(tmp_path):
+def test_filter_in_the_message_excuses_only_that_attribute(tmp_path):
     exec(SUITE, names := {})
-    cache, _, odd = (text.partition("setting: ")[2] for text in warnings_of(names["Forgetful"]))
+    cache, _, odd = (text.partition("setting: ")[2] for text in losses_of(names["Forgetful"]))
     (tmp_path / "test_suite.py").write_text(SUITE)
     (tmp_path / "pytest.ini").write_text(f"[pytest]\nfilterwarnings =\n  error\n  {cache}\n  {odd}\n")
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q"],
+        [sys.executable, "-m", "pytest", "-q", "--tb=short"],
         cwd=tmp_path,
         env=environment() | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""},
         capture_output=True,
         text=True,
     )
-    assert "1 passed, 1 warning" in done.stdout and "Forgetful.cache_2 differs" in done.stdout, done.stdout
+    assert "1 failed" in done.stdout, done.stdout
+    assert set(re.findall(r"Forgetful\.(\w+) differs after", done.stdout)) == {"cache_2"}
