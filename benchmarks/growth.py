@@ -22,7 +22,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from inspect import signature
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -37,7 +36,7 @@ from .subjects import CHECKOUT
 _TIMEOUT = 900.0
 _MB = 1_000_000
 _FILL_ROWS = 10_000
-_VERIFY_INTERVAL = signature(Server).parameters["verify_interval"].default
+_VERIFY_INTERVAL = Config().verify_interval
 _MIGRATIONS = {
     "changes a price": "UPDATE prices SET cents = cents + 1 WHERE id = 1",
     "adds a column": "ALTER TABLE orders ADD COLUMN note_{version} TEXT",

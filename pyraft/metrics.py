@@ -128,6 +128,13 @@ METRICS = (
         "unapplied_entries", GAUGE, ENTRIES, "Committed entries that the state machine has not yet applied."
     ),
     Metric(
+        "verified_timestamp_seconds",
+        GAUGE,
+        SECONDS,
+        "The Unix time of the latest verification that compared the digests of all members, whatever its outcome. It "
+        "is 0 until this server has taken part in one since its start.",
+    ),
+    Metric(
         "queue_seconds",
         HISTOGRAM,
         SECONDS,
@@ -319,6 +326,7 @@ class Metrics:
         "restore_seconds",
         "snapshot_seconds",
         "unread_apply_errors_total",
+        "verified_timestamp_seconds",
     )
 
     def __init__(self) -> None:
@@ -337,6 +345,7 @@ class Metrics:
         self.main_lateness_max_seconds = 0.0
         self.log_write_latest_seconds = 0.0
         self.log_write_max_seconds = 0.0
+        self.verified_timestamp_seconds = 0.0  # written under the lock of core/verification.py
         # Written by the main thread.
         self.queue_seconds = Histogram()
         self.log_write_seconds = Histogram()

@@ -573,6 +573,9 @@ class ClusterClient:
                 events = parse_events(transport.stream(endpoint, request, _WATCH_IDLE_TIMEOUT))
                 for number, (id, data) in enumerate(events):
                     self._retry.record_success()
+                    if not data:  # The next member sends a full snapshot.
+                        cursor = ""
+                        continue
                     cursor, failures, was_accepted, is_reported = id or cursor, 0, True, False
                     yield data | {"begins": number == 0}
                 last_error = (

@@ -25,7 +25,14 @@ from .replication.outcomes import OutcomeCheck
 from .rules.election import LogPosition
 from .rules.membership import Configurations
 from .services import NodeServices
-from .state.events import CommandsForwarded, CompactionPending, ConfigReloaded, DisputesChanged, SnapshotTaken
+from .state.events import (
+    CommandsForwarded,
+    CompactionPending,
+    ConfigReloaded,
+    DisputesChanged,
+    RefusalChanged,
+    SnapshotTaken,
+)
 from .state.foreign_logs import ForeignLogFilter
 from .state.founding import FoundingPermit
 from .state.leadership import Leadership
@@ -41,7 +48,9 @@ if TYPE_CHECKING:
     from .snapshot.checkpointer import Checkpointer
     from .snapshot.snapshotter import Snapshotter
 
-_COMMON_EVENTS = frozenset({type(None), ConfigReloaded, SnapshotTaken, CompactionPending, DisputesChanged})
+_COMMON_EVENTS = frozenset(
+    {type(None), ConfigReloaded, SnapshotTaken, CompactionPending, DisputesChanged, RefusalChanged}
+)
 """The types of the events that ``next_event`` handles for every role. None is the timer."""
 
 
@@ -131,6 +140,8 @@ class NodeContext(NodeServices):
         # The progress thread sets this once a second, because each request postpones a follower's timer.
         self.is_periodic_work_due = False
         self.is_stop_requested = False  # Set by any thread, before the main thread takes the request.
+        fsm.refusal.on_change = lambda: inbox.put(RefusalChanged())
+        self._was_refusing = False
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
 
@@ -185,6 +196,19 @@ class NodeContext(NodeServices):
                 self.compact()
             elif isinstance(event, DisputesChanged):
                 self.outcome_check.publish(event.disputes)
+            elif isinstance(event, RefusalChanged):
+                self._publish_refusal()
+
+    def _publish_refusal(self) -> None:
+        refusal = self.fsm.refusal
+        self.fsm.wake()  # The reads that wait for a change must fail.
+        self.state.save_verdict(refusal.verdict)
+        was_refusing, self._was_refusing = self._was_refusing, refusal.is_active
+        if self._was_refusing and not was_refusing:
+            self.log.warning("%s", refusal.describe())
+        elif was_refusing and not self._was_refusing:
+            self.log.warning("this server answers reads and commands again")
+            self.leaderships.waiters.notify()
 
     def _do_periodic_work(self) -> None:
         self.is_periodic_work_due = False

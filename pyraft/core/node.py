@@ -51,9 +51,10 @@ from .coordination.code_versions import CodeVersions
 from .coordination.coordinator import Coordinator
 from .coordination.session_support import SessionSupport
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
-from .divergence_monitor import DivergenceMonitor, check_previous_stop, record_stop
+from .divergence_monitor import DivergenceMonitor
 from .forwarding.commands import CommandForwarder
 from .install_snapshot import receive_snapshot
+from .judgment import restore_verdict
 from .leader.leader import Leader
 from .notifier import Notifier
 from .read_index import ReadIndexThread
@@ -83,11 +84,14 @@ from .state.events import (
 from .state.node_state import NodeState, RaftState, load_hard_state
 from .state.problems import startup_warnings
 from .state.proposals import ProposalQueue, futures_of
+from .state.verdict import Verdict
 from .supervisor import Supervisor
 from .verification import Verifier
 
 _WITH_FUTURE = BootstrapRequested | CampaignRequested | LeaderRequest
 _VOTE_REQUESTS = (RequestVoteRequest, RequestPreVoteRequest)
+_MAX_HASH_BYTES, _MAX_HASH_SECONDS = 16 << 20, 1.0
+"""The size of the latest snapshot, and the duration of the latest digest, above which a stop records no hash."""
 
 
 class Node:
@@ -122,7 +126,6 @@ class Node:
         Raises:
             ConfigError: If another server is using the transport or one of the stores.
             StorageError: If a store cannot be read or its contents are inconsistent.
-            ReplicaDivergedError: If the server stopped as diverged and has not been rebuilt.
         """
         self.snapshot_store = snapshot_store
         # The initial configuration given at startup, even if the stored configuration overrides it.
@@ -156,9 +159,6 @@ class Node:
                     snapshot_store,
                     config.max_append_entries,
                 )
-        if config.stop_on_divergence:
-            check_previous_stop(stable_store)
-        self._stable_store = stable_store
         state.log.limits, state.log.now = runtime.limits, runtime.now
         notifier = Notifier(runtime, config.local_id)
         self.context = NodeContext(
@@ -187,6 +187,7 @@ class Node:
         if replayed is not None:
             self.context.fsm.applied.adopt_outcomes(replayed)
         self.context.outcome_check.load()
+        restore_verdict(self.context)
         if config.restore_committed_logs:
             self._restore_committed()
         self._cluster_filter = ClusterFilter(self.context)
@@ -441,10 +442,13 @@ class Node:
         self.context.failure = failure
         self.context.problems.set_problem("failure", f"this server stopped after a fatal error: {failure}")
         if isinstance(failure, ReplicaDivergedError):
+            # A snapshot may already contain the wrong state, which a restarted server would serve.
+            context = self.context
+            verdict = context.fsm.refusal.verdict or Verdict(str(failure), context.outcome_check.outvoted())
             try:
-                record_stop(self._stable_store, failure)
+                context.state.save_verdict(verdict)
             except Exception:
-                self.context.log.exception("failed to record the divergence, so a restart is not prevented")
+                context.log.exception("failed to record the divergence, so a restart will forget it")
 
     def _serve_roles(self) -> None:
         """Run one role after another until one requests a stop. Each transition creates a new role object."""
@@ -537,7 +541,14 @@ class Node:
         self.coordinator.stop()
         for channel in self._channels:
             channel.rpc.stop()
-        context.fsm.stop(drain=self._drain)
+        context.fsm.stop(drain=self._drain, records_state=context.failure is None and self._is_hash_quick())
+
+    def _is_hash_quick(self) -> bool:
+        """Return whether a hash of the state is expected to end well within the grace period of a stop."""
+        context = self.context
+        grace = context.config.shutdown_grace if self._grace is None else self._grace
+        size = max(context.fsm.applied.restored_bytes, self.snapshotter.taken_bytes)
+        return size <= _MAX_HASH_BYTES and self.verifier.hash_seconds < _MAX_HASH_SECONDS < grace / 2
 
     def _finish(self, problem: RaftError | None) -> None:
         self._mark_in_use(None)

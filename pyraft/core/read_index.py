@@ -118,6 +118,9 @@ class ReadIndexThread:
     def submit(self, future: RaftFuture[Any], deadline: float | None) -> None:
         """Resolve ``future`` with a read index once the FSM has applied that index."""
         node, read = self._node, _Read(future, inf if deadline is None else deadline)
+        if node.fsm.refusal.is_active:  # The caller need not wait for a leader to learn that.
+            node.notifier.fail([future], node.fsm.refusal.error)
+            return
         direct = node.direct_reads
         # Direct rounds ignore the deadlines of reads, and may hold a read for up to two rounds.
         if (

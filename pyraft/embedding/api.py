@@ -53,7 +53,7 @@ def embed(
     insecure: bool = False,
     hosts: Iterable[str] = (),
     config: Config | None = None,
-    verify_interval: Duration = 300.0,
+    verify_interval: Duration | None = None,
     ttl: Duration = 10.0,
     timeout: Duration = 10.0,
     linger: Duration = 10.0,

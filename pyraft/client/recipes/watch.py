@@ -116,6 +116,9 @@ class ChangeStream(EventStream):
         return self._target, {} if self._last_event_id is None else {"last-event-id": self._last_event_id}
 
     def on_event(self, id: str, data: dict[str, Any]) -> None:
+        if not data:  # The next member sends a full snapshot.
+            self._last_event_id = None
+            return
         self._pieces.append(data)
         if not data["more"]:
             changes = _decode_changes(self._pieces)

@@ -16,12 +16,13 @@ class AppliedState:
         term: The term of that entry.
         configuration: The configuration as of that entry.
         restored_index: The index of the latest restored snapshot.
+        restored_bytes: The size of that snapshot.
         has_changed: Whether the FSM has applied a command or restored a snapshot.
         outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
     """
 
     def __init__(self, restored: SnapshotMeta | None, scheme: int, replays_up_to: int) -> None:
-        self.index = self.term = 0
+        self.index = self.term = self.restored_bytes = 0
         self.configuration, self.configuration_index = Configuration(), 0
         if restored is not None:
             self.move_to(restored)
@@ -53,5 +54,6 @@ class AppliedState:
     def move_to(self, meta: SnapshotMeta) -> None:
         """Record that the FSM now has the state of the snapshot ``meta``."""
         self.configuration, self.configuration_index = meta.configuration, meta.configuration_index
+        self.restored_bytes = meta.size
         self.term = meta.term
         self.index = meta.index

@@ -139,6 +139,8 @@ class ForwardedOutcomes:
                 error = outcome.exception()
                 if error is None:
                     future.try_set_result(outcome.result())
+                elif isinstance(error, ResultUnavailableError):  # This server has withheld the outcome.
+                    future.try_set_exception(error)
                 else:
                     self._errors.fail(future, index, error)
         placement.early.clear()

@@ -6,7 +6,7 @@ from functools import partial
 from math import inf
 
 from ...configuration import Server
-from ...errors import ReadTimeoutError, UnsupportedProtocolError
+from ...errors import ReadTimeoutError, UnsupportedProtocolError, WrongStateError
 from ...futures import RaftFuture
 from ...status import RaftState
 from ..channel import Channel
@@ -119,6 +119,8 @@ class _Survey:
         """Finish or start again. After a timeout or a shutdown, the reader fails the future."""
         if isinstance(error, UnsupportedProtocolError):  # A Go server leads, so no other member can be lower.
             self._node.notifier.resolve(self.future, 1)
+        elif isinstance(error, WrongStateError):
+            self._node.notifier.fail([self.future], self._node.fsm.refusal.error)
         elif error is None and self._current_members() != self._members:
             self.start_round()
         elif error is None:

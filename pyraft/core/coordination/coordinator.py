@@ -9,6 +9,7 @@ from .missed_entries import MissedEntries
 from .priority import LeaderPriority
 from .progress import ProgressMonitor
 from .reconfiguration import Reconfigurations
+from .verifications import Verifications
 
 
 class Coordinator:
@@ -18,7 +19,13 @@ class Coordinator:
         self.channel = MembersChannel(node)
         self.reconfigurations = Reconfigurations(node, self.channel)
         self.priority = LeaderPriority(node, self.channel)
-        self.progress = ProgressMonitor(node, MissedEntries(node, verifier).check)
+        self.verifications = Verifications(node, verifier)
+        self._missed_entries = MissedEntries(node, verifier)
+        self.progress = ProgressMonitor(node, self._verify_if_due)
+
+    def _verify_if_due(self) -> None:
+        self._missed_entries.check()
+        self.verifications.check()
 
     def stop(self) -> None:
         """Signal the threads to exit. The caller has closed the transport."""

@@ -56,11 +56,15 @@ def why_unfit(node: NodeContext, id: str, *, needs_majority: bool = False) -> Un
     for divergence in node.divergences.current():
         if id in divergence.members and (divergence.has_majority or not (needs_majority or id == node.id)):
             return Unfit(str(divergence), has_diverged=True)
+    if id == node.id and node.fsm.refusal.is_active:
+        return Unfit(node.fsm.refusal.describe(), has_diverged=True)
     if id == node.id:
         return Unfit(f"the state machine of {name} is stalled") if node.fsm.status.is_stalled else None
     peer = None if leadership is None else leadership.peers.get(id)
     if peer is None:
         return Unfit(f"{name} has not responded")
+    if peer.is_refusing:
+        return Unfit(f"{name} refuses reads and commands, because its state is wrong", has_diverged=True)
     if peer.differs_at and node.state.configuration.find(id) is None:  # Only members are reported.
         return Unfit(
             f"{name} diverged from the leader at log index {peer.differs_at}: commands had different results "

@@ -30,6 +30,8 @@ from ..state.leadership import PeerReplication
 
 _FORMAT = 1
 """The first byte of a request or response. Any other format is ignored."""
+_REFUSING_FORMAT = 2
+"""The first byte of the same response from a server that refuses calls, because its state is wrong."""
 _REQUEST = Struct(">BBB")
 """The format, the scheme and the number of range boundaries. The boundaries and the disputes follow."""
 _RESPONSE = Struct(">BBQQQ")
@@ -96,7 +98,15 @@ class OutcomeCheck:
             digests += [dispute.digests.get(self._node.id) for dispute in disputes]
         self.announce(disputes)
         values = [-1 if digest is None else digest for digest in digests]
-        return _RESPONSE.pack(_FORMAT, *history.extent()) + pack(f">{len(values)}q", *values)
+        version = _REFUSING_FORMAT if self._node.fsm.refusal.is_active else _FORMAT
+        return _RESPONSE.pack(version, *history.extent()) + pack(f">{len(values)}q", *values)
+
+    def outvoted(self) -> tuple[int, int, int] | None:
+        """Return the first range in which a majority has other outcomes than this server, and their digest."""
+        for dispute in self._with_own_digests(self.disputes):
+            if dispute.agreed is not None and self._node.id in dispute.members:
+                return dispute.first, dispute.last, dispute.agreed
+        return None
 
     def note_gap(self, member: str, after: int, last: int) -> None:
         """Record that the comparison with ``member`` skips the entries in ``(after, last]``."""
@@ -230,7 +240,9 @@ class PeerComparison:
                 replication.checked_index = -1
             return
         ranges = max(len(bounds) - 1, 0)
-        if len(response) != _RESPONSE.size + 8 * (ranges + len(sent)) or response[0] != _FORMAT:
+        is_complete = len(response) == _RESPONSE.size + 8 * (ranges + len(sent))
+        replication.is_refusing = is_complete and response[0] == _REFUSING_FORMAT
+        if not is_complete or response[0] not in (_FORMAT, _REFUSING_FORMAT):
             replication.scheme = 0
             replication.checked_index = inf
             return

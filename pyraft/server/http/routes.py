@@ -24,6 +24,7 @@ from ...errors import (
     RaftError,
     ReadTimeoutError,
     UnsupportedProtocolError,
+    WrongStateError,
 )
 from ...raft import RaftInternals
 from ...store import Entry, commands, extensions
@@ -328,7 +329,7 @@ def _to_json_key(key: Any) -> Any:
 
 async def _members(gateway: Gateway, request: Request, name: str) -> Response:
     # If no leader confirms the read in time, respond with the local configuration.
-    with suppress(ReadTimeoutError, UnsupportedProtocolError):
+    with suppress(ReadTimeoutError, UnsupportedProtocolError, WrongStateError):
         await gateway.refresh(0.0, min(request.timeout, _MEMBERS_SECONDS))
     members = await _describe_members(gateway, request.timeout)
     cluster = RaftInternals(gateway.raft).cluster_id.hex() or None

@@ -128,6 +128,7 @@ class SimDisk:
         max_index_written: The highest entry index ever written to the disk.
         state: The directory of an on-disk state machine, or None if the state is in memory.
         outcomes: The record of outcomes that a replay is compared with.
+        digests: The same for the hashes of the state.
         on_snapshot_removed: A function that is called after the server has removed a snapshot.
         at_point: A function that is called with the name of each crash point that the server passes.
     """
@@ -164,7 +165,7 @@ class SimDisk:
         self.closing: list[StoredSnapshot] = []
         self.snapshots_created = 0
         self.state: StateDirectory | None = None
-        self.outcomes = bytearray()
+        self.outcomes, self.digests = bytearray(), bytearray()
         self.on_snapshot_removed: Callable[[], None] = lambda: None
         self.at_point: Callable[[str], None] | None = None
         self._scheduler = scheduler
@@ -302,7 +303,7 @@ class SimDisk:
     def wipe(self) -> None:
         """Erase all data, as if the disk had been replaced."""
         self.snapshots, self.closing = [], []
-        self.outcomes = bytearray()
+        self.outcomes, self.digests = bytearray(), bytearray()
         self._entries, self._configurations, self._values = {}, [], {}
         self._first = self._last = 0
         self.in_flight = None

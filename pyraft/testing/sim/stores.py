@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import BinaryIO
 
 from ...configuration import Configuration
-from ...core.apply.replay import RecordFile
+from ...core.apply.replay import KEPT_LOG_BYTES, RecordFile
 from ...core.state.checkpoint import CHECKPOINT_KEY
 from ...errors import (
     ConfigError,
@@ -237,7 +237,7 @@ class SimRecordFile(RecordFile):
     """The record of outcomes on a ``SimDisk``. No call is a switch point, because only one thread uses it."""
 
     def __init__(self, disk: SimDisk) -> None:
-        self._data = disk.outcomes
+        self._data, self._digests = disk.outcomes, disk.digests
 
     def read(self) -> bytes:
         return bytes(self._data)
@@ -247,6 +247,15 @@ class SimRecordFile(RecordFile):
 
     def replace(self, data: bytes) -> None:
         self._data[:] = data
+
+    def read_digests(self) -> bytes:
+        return bytes(self._digests)
+
+    def replace_digests(self, data: bytes) -> None:
+        self._digests[:] = data
+
+    def free_bytes(self) -> int:
+        return KEPT_LOG_BYTES
 
 
 class SnapshotReader(io.BytesIO):

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import threading
-from contextlib import closing
-from dataclasses import replace
 
 import pytest
 
-from pyraft import Divergence, Raft, ReplicaDivergedError
+from pyraft import Divergence, ReplicaDivergedError, WrongStateError
 from pyraft.core import disk_monitor
 from pyraft.core.divergence_monitor import DivergenceMonitor
 from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
-KEEPS_SERVING = "keeps serving despite stop_on_divergence"
+KEEPS_SERVING = "keeps running despite stop_on_divergence"
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +49,7 @@ def test_repeated_verdict_is_logged_once_and_ends_when_the_member_agrees_or_leav
         assert leader.raft.status().divergences == ()
 
 
-def test_diverged_leader_stops_and_restarts_only_without_the_setting(tmp_path):
+def test_diverged_leader_stops_and_refuses_calls_after_a_restart_until_it_is_verified(tmp_path):
     settings = config(stop_on_divergence=True)
     with Cluster(root=tmp_path, settings=settings).start() as cluster:
         cluster.write()
@@ -62,20 +60,16 @@ def test_diverged_leader_stops_and_restarts_only_without_the_setting(tmp_path):
         assert diverged.raft.wait_stopped(WAIT_TIMEOUT)
         assert isinstance(diverged.raft.failure, ReplicaDivergedError)
         cluster.write()
-        with (
-            closing(cluster.transport(diverged.id)) as transport,
-            pytest.raises(ReplicaDivergedError, match=f"has not been rebuilt.*{diverged.id} diverged"),
-        ):
-            Raft.open(
-                tmp_path / diverged.id, id=diverged.id, fsm=Recorder(), config=settings, transport=transport
-            )
+        others = [member.id for member in cluster.members.values() if member is not diverged]
+        for id in others:
+            cluster.stop(id)
+        restarted = cluster.start(diverged.id).members[diverged.id].raft
+        with pytest.raises(WrongStateError, match=f"{diverged.id} diverged"):
+            restarted.read_index(WAIT_TIMEOUT).result()
 
-        cluster.settings = replace(settings, stop_on_divergence=False)
-        cluster.start(diverged.id).check_nothing_lost()
-        cluster.stop(diverged.id)
-        cluster.wipe(diverged.id)
-        cluster.settings = settings
-        cluster.start(diverged.id).check_nothing_lost()
+        cluster.start(*others)
+        eventually(lambda: restarted.read_index(WAIT_TIMEOUT).exception() is None, "it serves again")
+        cluster.check_nothing_lost()
 
 
 def test_diverged_member_stays_while_the_quorum_needs_it():

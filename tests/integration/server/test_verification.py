@@ -9,7 +9,7 @@ from hashlib import sha256
 
 import pytest
 
-from pyraft import ConfigError, Replicated, command
+from pyraft import ConfigError, Replicated, WrongStateError, command
 from pyraft.cli.main import main
 from pyraft.server import AccessList, Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
@@ -121,11 +121,12 @@ def test_a_changed_replay_is_reported_until_it_is_accepted(tmp_path, capsys):
         assert code == 1 and "accepted on n1, n2\n" in text and "no confirmation from n3" in text
         assert run("verify")[0] == run("status")[0] == 0
 
-        start(stack, tmp_path, Shouted, ["n3"])[0].raft.read_index(WAIT_TIMEOUT).result()
-        eventually(lambda: run("status")[0] == 5, "n3 reports its own replay")
+        late = start(stack, tmp_path, Shouted, ["n3"])[0].raft
+        assert isinstance(late.read_index(WAIT_TIMEOUT).exception(), WrongStateError | None)
+        eventually(lambda: late.read_index(WAIT_TIMEOUT).exception() is None, "n3 has agreed with the others")
         code, text = run("verify", "--accept-replay")
         assert code == 0 and text.startswith("accepted on n1, n2, n3\n") and "compared nothing" in text
-        assert run("status")[0] == 0
+        eventually(lambda: run("status")[0] == 0, "nothing is reported")
 
 
 @pytest.mark.parametrize("route", ["/v1/verify", "/v1/accept-replay"])
@@ -137,7 +138,7 @@ def test_the_route_needs_the_admin_right(tmp_path, route):
             assert send_http(server, "POST", route, authorization=f"Bearer {token}").status == status
 
 
-@pytest.mark.parametrize("interval", [-1, "60", None, True, float("nan"), float("inf")])
+@pytest.mark.parametrize("interval", [-1, "60", True, float("nan"), float("inf")])
 def test_the_interval_must_be_a_number_of_seconds(tmp_path, interval):
     with pytest.raises(ConfigError, match="verify_interval must be"):
         Server(tmp_path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0", verify_interval=interval)

@@ -228,7 +228,7 @@ REPLAY = Suite(
             "store = self._scratch_store()",
             "pass",
         ),
-        ("unverified-replay-is-snapshotted", "core/apply/replay.py", "index < self.end or", "False or"),
+        ("unverified-replay-is-snapshotted", "core/apply/replay.py", "if index < self.end:", "if False:"),
         ("other-scheme-is-compared", "core/apply/replay.py", "frame.scheme == history.scheme and ", ""),
     ),
 )

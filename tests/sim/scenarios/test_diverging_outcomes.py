@@ -149,6 +149,8 @@ def test_report_survives_snapshots_and_restarts_until_the_member_is_rebuilt():
     with Story() as story:
         cluster, odd = story.cluster, story.followers[0]
         report = story.fail_on(odd)
+        cluster.run_until(lambda: odd.raft.applied_index >= report.last_index)
+        story.snapshot(odd)  # Once the member is found to be wrong, it stores none.
         story.expect(report)
         for server in cluster.servers.values():
             story.snapshot(server)
@@ -178,8 +180,10 @@ def test_report_survives_the_loss_of_the_diverged_leader():
 def test_snapshot_from_the_leader_clears_the_report():
     with Story() as story:
         cluster, odd = story.cluster, story.followers[0]
-        story.expect(story.fail_on(odd))
+        report = story.fail_on(odd)
+        cluster.run_until(lambda: odd.raft.applied_index >= report.last_index)
         story.snapshot(odd)
+        story.expect(report)
         cluster.crash(odd)
         story.write(3)
         for server in story.leader, story.followers[1]:

@@ -140,8 +140,8 @@ def test_the_cluster_is_not_left_to_an_unfit_voter_which_can_be_replaced(cluster
 def test_a_diverged_leader_hands_over_and_does_not_spread_its_state(cluster, fault):
     leader, healthy, _ = roles(cluster)
     cluster.scheduler.hold("hand-over", lambda task: task.name.endswith("-give-way"))
+    leader.raft.snapshot().result(5)  # Once the leader is found to be wrong, it stores none.
     make_unfit(cluster, leader, fault)
-    leader.raft.snapshot().result(5)
     new = cluster.add_server()
     leader.raft.add_nonvoter(new.id, new.address).result(5)
     cluster.run(1)

@@ -84,7 +84,7 @@ def test_follower_is_verified_once_and_reported_if_it_differs(shop, limit):
 
     assert shop.diverged() == {((shop.late.id,),) if limit < 80 else ()}
     shop.cluster.run(10)
-    assert shop.verifications() == 1
+    assert (shop.verifications() == 1) == (limit >= 80)  # A member that refuses calls keeps asking.
 
 
 def test_leader_that_had_not_applied_an_entry_is_compared_with_the_member_that_had(shop):

@@ -9,6 +9,7 @@ from ...state.node_log import NodeLog
 from ..applied import AppliedState
 from ..events import ReadAt
 from ..fsm_snapshots import FsmSnapshots
+from ..refusal import Refusal
 from ..thread_status import ThreadStatus
 
 
@@ -21,12 +22,18 @@ class PendingReads:
     """
 
     def __init__(
-        self, log: NodeLog, applied: AppliedState, status: ThreadStatus, snapshots: FsmSnapshots
+        self,
+        log: NodeLog,
+        applied: AppliedState,
+        status: ThreadStatus,
+        snapshots: FsmSnapshots,
+        refusal: Refusal,
     ) -> None:
         self._fsm_log = log
         self._applied = applied
         self._status = status
         self._snapshots = snapshots
+        self._refusal = refusal
         self.pending: list[ReadAt] = []
         self.retry: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
 
@@ -43,6 +50,7 @@ class PendingReads:
             and not self._snapshots.has_staged_restore
             and max(self._applied.restored_index, self._fsm_log.snapshot.index) <= index
             and not self._status.stopping
+            and not self._refusal.is_active
         )
 
     def finish(self) -> None:
@@ -64,6 +72,9 @@ class PendingReads:
                 still_waiting.append(read)
                 continue
             for future in read.futures:
-                future.try_set_result(read.target)
+                if self._refusal.is_active:
+                    future.try_set_exception(self._refusal.error())
+                else:
+                    future.try_set_result(read.target)
                 self._status.step()
         self.pending = still_waiting

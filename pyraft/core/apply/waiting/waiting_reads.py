@@ -9,6 +9,7 @@ from ....futures import RaftFuture
 from ....runtime.threads import Runtime
 from ..applied import AppliedState
 from ..events import READ_FUNCTION
+from ..refusal import Refusal
 from ..thread_status import ThreadStatus
 from .pending_reads import PendingReads
 
@@ -28,14 +29,16 @@ class WaitingReads:
         applied: AppliedState,
         status: ThreadStatus,
         reads: PendingReads,
+        refusal: Refusal,
         wake: Callable[[], None],
     ) -> None:
         self._runtime = runtime
         self._applied = applied
         self._status = status
         self._reads = reads
+        self._refusal = refusal
         self._wake = wake
-        self._attempts: dict[int, Callable[[], None]] = {}
+        self._attempts: dict[int, tuple[RaftFuture[Any], Callable[[], None]]] = {}
         self._read_at = 0  # Every read has seen this index.
         self._due_at: float | None = None
         self._pass_seconds = self._passed_at = 0.0
@@ -49,11 +52,14 @@ class WaitingReads:
         if not self._attempts:
             self._read_at, self._pass_seconds, self._due_at = self._applied.index, 0.0, None
         key = id(future)
-        self._attempts[key] = attempt
+        self._attempts[key] = future, attempt
         future.add_waker(lambda: self._attempts.__delitem__(key))
 
     def poll(self) -> float | None:
         """Repeat the reads if that is due, and return when to call again if no event comes first."""
+        if self._refusal.is_active:
+            for future, _ in list(self._attempts.values()):
+                future.try_set_exception(self._refusal.error())
         index, restored_at = self._applied.index, self._applied.restored_index
         if index == self._read_at or not self._reads.can_read_at(index):
             return None
@@ -67,7 +73,7 @@ class WaitingReads:
             return self._due_at
         self._read_at, self._due_at = index, None
         self._status.user_code.enter(READ_FUNCTION)
-        for attempt in list(self._attempts.values()):
+        for _, attempt in list(self._attempts.values()):
             if not self._status.stopping:
                 attempt()
         self._status.user_code.leave()

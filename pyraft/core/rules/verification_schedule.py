@@ -1,0 +1,72 @@
+"""The rules for when a server starts a verification by itself. All times are seconds on the caller's clock."""
+
+from __future__ import annotations
+
+from math import inf
+
+_MIN_TIMEOUT, _MAX_TIMEOUT = 30.0, 600.0
+"""The bounds of a periodic run's timeout, which otherwise equals the interval."""
+_SLOW_SECONDS, _SLOW_FACTOR, _MAX_SLOW_TIMEOUT = 10.0, 4, 3600.0
+"""After a slow run, the pause and the next timeout are a multiple of its duration.
+
+Otherwise a large state would be hashed all the time, and a hash that outlasts the timeout would never count.
+"""
+_HOLD_FACTOR = 220
+"""The pause as a multiple of the time for which a digest has held up commands, which keeps that share below 0.5%."""
+_MAX_REFUSING_PAUSE, _MAX_DOUBTING_PAUSE = 30.0, 300.0
+"""The limits of the backoff. A doubt is often harmless, whereas a refusal takes a member out of service."""
+
+
+class VerificationSchedule:
+    """One server's schedule.
+
+    Attributes:
+        interval: The time between the leader's periodic runs, or 0 for none.
+    """
+
+    def __init__(self, interval: float) -> None:
+        self.interval = interval
+        self._period_began_at = 0.0
+        self._idle_until = self._rested_at = -inf
+        self._rest = self._slow_timeout = 0.0
+        self._doubted_at, self._doubt_pause = -inf, 0.0
+
+    def record_hold(self, now: float, seconds: float) -> None:
+        """Record how long a run has held up the commands of its slowest member, whoever started it."""
+        self._rest = _HOLD_FACTOR * seconds
+        # A run that came early adds its pause to the previous one. An operator's runs must not add up without end.
+        self._rested_at = min(max(self._rested_at, now), now + self._rest) + self._rest
+
+    def record_end(self, started_at: float, now: float) -> None:
+        """Record the end of a run that this server has started."""
+        pause = _SLOW_FACTOR * (now - started_at) if now - started_at > _SLOW_SECONDS else 0.0
+        self._slow_timeout = min(pause, _MAX_SLOW_TIMEOUT)
+        self._idle_until = now + pause
+
+    def is_periodic_due(self, now: float) -> bool:
+        """Return whether the interval and the pause after the previous run have passed."""
+        due_at = max(self._period_began_at + self.interval, self._idle_until, self._rested_at)
+        return self.interval > 0 and now >= due_at
+
+    def begin_period(self, now: float) -> float:
+        """Start the next interval, and return the timeout of the periodic run."""
+        self._period_began_at = now
+        return max(min(max(self.interval, _MIN_TIMEOUT), _MAX_TIMEOUT), self._slow_timeout)
+
+    def is_doubt_due(self, now: float, is_refusing: bool) -> bool:
+        """Return whether a server whose state is in doubt may ask for a run."""
+        if (
+            not self._doubt_pause
+        ):  # The server may be giving wrong answers, so its first run comes one pause early.
+            return now >= max(self._idle_until, self._rested_at - self._rest)
+        pause = min(self._doubt_pause, _MAX_REFUSING_PAUSE) if is_refusing else self._doubt_pause
+        return now >= max(self._idle_until, self._rested_at, self._doubted_at + pause)
+
+    def begin_doubt(self, now: float) -> float:
+        """Lengthen the backoff, and return the timeout of the run that decides a doubt."""
+        self._doubted_at, self._doubt_pause = now, min(2 * self._doubt_pause or 1.0, _MAX_DOUBTING_PAUSE)
+        return max(_MIN_TIMEOUT, self._slow_timeout)
+
+    def end_doubt(self) -> None:
+        """Reset the backoff."""
+        self._doubt_pause = 0.0

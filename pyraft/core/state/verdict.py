@@ -1,0 +1,45 @@
+"""The finding that the majority contradicts this server's state, and its record in the stable store."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+
+class Verdict(NamedTuple):
+    """A majority's finding against this server.
+
+    Attributes:
+        reason: The description of the divergence.
+        outcomes: For a state machine without a digest, the first and the last index of the entries whose outcomes
+            were outvoted, and the majority's checksum of those outcomes.
+        at: The log index at which the states were compared. It is 0 for a verdict from before the latest start.
+    """
+
+    reason: str
+    outcomes: tuple[int, int, int] | None = None
+    at: int = 0
+
+
+def encode_verdict(verdict: Verdict | None) -> bytes:
+    """Return the record of ``verdict``, which is empty for None."""
+    if verdict is None:
+        return b""
+    return json.dumps({"reason": verdict.reason, "outcomes": verdict.outcomes}).encode()
+
+
+def decode_verdict(record: bytes) -> Verdict | None:
+    """Return the verdict in ``record``. Stored data may also have the reason alone, as plain text."""
+    if not record:
+        return None
+    text = record.decode(errors="replace")
+    try:
+        fields = json.loads(text)
+    except ValueError:
+        fields = None
+    match fields:
+        case {"reason": str(reason), "outcomes": [int(first), int(last), int(agreed)]}:
+            return Verdict(reason, (first, last, agreed))
+        case {"reason": str(reason)}:
+            return Verdict(reason)
+    return Verdict(text)
