@@ -325,3 +325,19 @@ def test_a_member_restores_a_backup_and_outlasts_failed_downloads_at_its_start(s
 
     with member() as raft:
         assert raft.read(lambda fsm: list(fsm.applied), WAIT_TIMEOUT).result() == [b"kept"]
+
+
+def test_objects_of_the_application_are_neither_read_nor_deleted(example, s3, prefix):
+    old = "-".join(["0" * 20] * 3) + "-0123abcd"  # It looks like the ID of an abandoned upload.
+    names = ["data/photos/1", "data/0", "meta/0.json", "meta/zones.json", f"data/{old}/notes", f"meta/{old}"]
+    for name in names:
+        s3.put_object(Bucket=BUCKET, Key=f"{prefix}/{name}", Body=b"the application's")
+    store = example.S3SnapshotStore(BUCKET, prefix)
+    for index in range(1, 5):
+        with store.create(1, index, 1, Configuration(), 0, None) as sink:
+            sink.write(b"state")
+    for id in "photos", "zones", old:
+        store.remove(id)
+    assert [meta.index for meta in store.list()] == [4, 3]
+    for name in names:
+        assert s3.get_object(Bucket=BUCKET, Key=f"{prefix}/{name}")["Body"].read() == b"the application's"
