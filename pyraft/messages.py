@@ -291,6 +291,8 @@ class InstallSnapshotRequest(_Request):
     snapshot_version: int = 1
     lineage: bytes = b""
     """Checksums of the log that the snapshot replaces, as in ``AppendEntriesRequest``."""
+    checksum: bytes = b""
+    """The checksum that the receiver compares before it keeps the snapshot. Empty if the sender has none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,8 @@ Source: Raft paper, Figure 13; dissertation §5.3.
 
 from __future__ import annotations
 
+from fastcrc.crc64 import xz as crc64
+
 from ..errors import RaftError, StorageError, TransportError
 from ..messages import InstallSnapshotRequest, InstallSnapshotResponse
 from ..snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
@@ -25,6 +27,7 @@ from .rpc_handlers import (
 from .rules.bootstrap import state_after_rejection
 from .rules.election import LogPosition
 from .rules.replication import has_diverged
+from .rules.snapshot_checksum import is_damaged
 
 _CHUNK_BYTES = 256 * 1024
 
@@ -105,7 +108,7 @@ def _store(
     """Write the stream to a new snapshot, which is durable on return. On failure, nothing is kept.
 
     Raises:
-        TransportError: If the stream fails.
+        TransportError: If the stream fails, or was damaged in transit.
         StorageError: If the snapshot store fails.
     """
     try:
@@ -118,7 +121,11 @@ def _store(
             node.transport,
         )
         try:
-            _copy(source, sink)
+            if is_damaged(request, _copy(source, sink)):
+                raise TransportError(
+                    "the snapshot was damaged in transit, so it is discarded and sent again. If this recurs, "
+                    "check the network and any proxy between the members"
+                )
             sink.lineage = request.lineage
             sink.close()
             id = sink.id
@@ -140,12 +147,13 @@ def _store(
     )
 
 
-def _copy(source: SnapshotSource, sink: SnapshotSink) -> None:
-    while True:
-        chunk = source.read(_CHUNK_BYTES)
-        if not chunk:
-            return
-        sink.write(bytes(chunk))  # a transport may reuse a buffer
+def _copy(source: SnapshotSource, sink: SnapshotSink) -> int:
+    """Write the stream to ``sink``, and return its CRC-64."""
+    crc = 0
+    while chunk := bytes(source.read(_CHUNK_BYTES) or b""):  # a transport may reuse a buffer
+        crc = crc64(chunk, crc)
+        sink.write(chunk)
+    return crc
 
 
 def on_install_snapshot(

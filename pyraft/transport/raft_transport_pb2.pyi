@@ -181,7 +181,7 @@ class TimeoutNowResponse(_message.Message):
     def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ...) -> None: ...
 
 class InstallSnapshotRequest(_message.Message):
-    __slots__ = ("rpc_header", "term", "leader", "last_log_index", "last_log_term", "peers", "configuration", "configuration_index", "size", "data", "snapshot_version", "lineage")
+    __slots__ = ("rpc_header", "term", "leader", "last_log_index", "last_log_term", "peers", "configuration", "configuration_index", "size", "data", "snapshot_version", "lineage", "checksum")
     RPC_HEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -194,6 +194,7 @@ class InstallSnapshotRequest(_message.Message):
     DATA_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_VERSION_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     rpc_header: RPCHeader
     term: int
     leader: bytes
@@ -206,7 +207,8 @@ class InstallSnapshotRequest(_message.Message):
     data: bytes
     snapshot_version: int
     lineage: bytes
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., leader: _Optional[bytes] = ..., last_log_index: _Optional[int] = ..., last_log_term: _Optional[int] = ..., peers: _Optional[bytes] = ..., configuration: _Optional[bytes] = ..., configuration_index: _Optional[int] = ..., size: _Optional[int] = ..., data: _Optional[bytes] = ..., snapshot_version: _Optional[int] = ..., lineage: _Optional[bytes] = ...) -> None: ...
+    checksum: bytes
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., leader: _Optional[bytes] = ..., last_log_index: _Optional[int] = ..., last_log_term: _Optional[int] = ..., peers: _Optional[bytes] = ..., configuration: _Optional[bytes] = ..., configuration_index: _Optional[int] = ..., size: _Optional[int] = ..., data: _Optional[bytes] = ..., snapshot_version: _Optional[int] = ..., lineage: _Optional[bytes] = ..., checksum: _Optional[bytes] = ...) -> None: ...
 
 class InstallSnapshotResponse(_message.Message):
     __slots__ = ("rpc_header", "term", "success", "foreign")

@@ -60,6 +60,7 @@ QUICK = (
     "tests/integration/snapshots/test_backups.py::test_compressed_database_is_recognized",
     "tests/integration/snapshots/test_backups.py::test_corrupt_backup_is_rejected_before_anything_changes",
     "tests/integration/snapshots/test_backups.py::test_seekable_file_is_inspected_before_the_restore_begins",
+    "tests/integration/snapshots/test_damaged_transfers.py",
     "tests/integration/snapshots/test_foreign_snapshots.py",
     "tests/integration/snapshots/test_restore.py::test_abandoned_blocked_reader_does_not_hang_later_calls",
     "tests/integration/snapshots/test_restore.py::test_rollback_repeats_the_configuration",

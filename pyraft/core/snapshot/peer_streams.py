@@ -135,10 +135,15 @@ class PeerStreams:
         release(held.captured)
 
 
+def preview_of(source: BinaryIO) -> BinaryIO | None:
+    """If ``source`` reads a held state, return another pass over that state, whose end does not release it."""
+    return cast(BinaryIO, _Reader(source._held, None)) if isinstance(source, _Reader) else None
+
+
 class _Reader(io.RawIOBase):
     """One pass over a held state. Replicator thread only."""
 
-    def __init__(self, held: _Held, wake: Callable[[], None]) -> None:
+    def __init__(self, held: _Held, wake: Callable[[], None] | None) -> None:
         self._held = held
         self._wake = wake
         self._chunks: Iterator[bytes] | None = None
@@ -168,7 +173,8 @@ class _Reader(io.RawIOBase):
                 raise
         self._remaining -= len(chunk)
         held.read_at = held.now()
-        if not self._remaining:  # the peer's response may take long, and does not need the state
+        # The peer's response may take long, and does not need the state.
+        if not self._remaining and self._wake is not None:
             held.is_read = True
             self._wake()
         return chunk

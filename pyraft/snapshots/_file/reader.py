@@ -59,6 +59,10 @@ class ExpectedFile:
 
         return verify
 
+    def crc_for(self, size: int) -> int | None:
+        """Return the CRC-64 if the file has ``size`` bytes, and otherwise None."""
+        return self._crc if size == self._size else None
+
     def _corrupt(self, finding: str) -> CorruptStoreError:
         return CorruptStoreError(f"{self.path} is corrupt: {finding}. {self._remedy}.")
 
@@ -100,7 +104,7 @@ class _CheckedFile(io.RawIOBase):
         self._evict = evict
         self._evicted = 0
         self._verify = expected.make_verifier()
-        self._path = expected.path
+        self._expected = expected
 
     def readable(self) -> bool:
         return True
@@ -122,8 +126,12 @@ class _CheckedFile(io.RawIOBase):
         """Return the next bytes, unverified, without consuming them. See core/apply/errors.py."""
         return os.pread(self._file.fileno(), size, self._file.tell())
 
+    def _pyraft_crc64(self, size: int) -> int | None:
+        """Return the CRC-64 of the data, if it has ``size`` bytes. See core/snapshot/data_crc.py."""
+        return self._expected.crc_for(size)
+
     def _next(self, size: int) -> bytes:
-        with disk_errors(f"cannot read {self._path}"):
+        with disk_errors(f"cannot read {self._expected.path}"):
             chunk = self._file.read(size) or b""
         if size:  # An empty read of size 0 does not mean the end of the file.
             self._verify(chunk)

@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import BinaryIO
 
+from fastcrc.crc64 import xz as crc64
+
 from ...configuration import Configuration
 from ...core.apply.replay import KEPT_LOG_BYTES, RecordFile
 from ...core.state.checkpoint import CHECKPOINT_KEY
@@ -264,6 +266,10 @@ class SnapshotReader(io.BytesIO):
     def __init__(self, stored: StoredSnapshot) -> None:
         super().__init__(stored.data)
         self.meta = stored.meta
+
+    def _pyraft_crc64(self, size: int) -> int:
+        """Return the checksum of the data, as a stream of ``FileSnapshotStore`` does."""
+        return crc64(self.getvalue(), 0)
 
 
 class StagedSnapshotReader(io.BytesIO):

@@ -384,6 +384,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest) -> bytes:
         configuration_index=request.configuration_index if with_configuration else 0,
         size=request.size,
         snapshot_version=request.snapshot_version,
+        checksum=request.checksum,
         lineage=request.lineage,
     ).SerializeToString() + _encode_cluster_id(request)
 
@@ -423,6 +424,7 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
         message.size,
         message.snapshot_version,
         message.lineage,
+        message.checksum,
     )
     return request.name_cluster(_decode_cluster_id(data)), message.data
 

@@ -205,6 +205,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest, early_response: boo
     with_configuration = request.snapshot_version > 0
     before_size: list[tuple[str, Any]] = [
         ("Addr", addr),
+        *([("Checksum", request.checksum)] if request.checksum else ()),
         *([("ClusterID", request.cluster_id)] if request.cluster_id else ()),
         ("Configuration", encode_configuration(request.configuration) if with_configuration else None),
         ("ConfigurationIndex", request.configuration_index if with_configuration else 0),
@@ -259,6 +260,7 @@ def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
         size,
         version,
         get_bytes(fields, b"Lineage"),
+        get_bytes(fields, b"Checksum"),
     ).name_cluster(get_bytes(fields, b"ClusterID"))
 
 

@@ -482,10 +482,10 @@ def held_transfers(member: Member, monkeypatch) -> Iterator[threading.Event]:
 
     inside, gate, copy = threading.Event(), threading.Event(), install_snapshot._copy
 
-    def held_copy(source, sink) -> None:
+    def held_copy(source, sink) -> int:
         inside.set()
         gate.wait(WAIT_TIMEOUT)
-        copy(source, sink)
+        return copy(source, sink)
 
     monkeypatch.setattr(install_snapshot, "_copy", held_copy)
     try:

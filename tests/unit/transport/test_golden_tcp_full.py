@@ -27,6 +27,7 @@ GOLDEN = {
 
 ONLY_OURS = {
     "awaits_commit",
+    "checksum",
     "foreign",
     "hint_index",
     "hint_term",
