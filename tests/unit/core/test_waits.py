@@ -5,10 +5,14 @@ import asyncio
 import gc
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from pyraft import ConfigError, FSMFailedError, RaftError, RaftShutdownError, ReadTimeoutError
+from pyraft.core.apply.waiting.index_waits import IndexWaits
+from pyraft.runtime import ThreadRuntime
 from tests.support.clusters import (
     WAIT_TIMEOUT,
     Cluster,
@@ -261,3 +265,20 @@ def test_when_stopped_resolves_after_a_shutdown_and_raises_a_failure(raft):
     with start_single_server(Failing()) as failing:
         failing.apply(b"a")
         assert isinstance(failing.when_stopped().exception(WAIT_TIMEOUT), FSMFailedError)
+
+
+def test_a_batch_visits_only_the_waiters_that_it_reaches():
+    class Unlisted(dict):
+        def __iter__(self):
+            assert applied.index > 1000, "a small batch scans all waiters"
+            return super().__iter__()
+
+    applied, woken = SimpleNamespace(index=0), []
+    waits = IndexWaits(ThreadRuntime(), applied, SimpleNamespace(stopping=False))
+    waits.awaited = Unlisted()
+    indexes = [1, 2, 4, 5, *range(100, 200), 1 << 63, (1 << 64) - 1]
+    for index in indexes:
+        waits.call_when_applied(index, partial(woken.append, index))
+    for applied.index in 1, 1, 4, 5, 1 << 63:
+        waits.wake_reached()
+        assert woken == [index for index in indexes if index <= applied.index]

@@ -39,6 +39,7 @@ class IndexWaits:
         self._status = status
         self.awaited: dict[int, IndexWaiters] = {}
         self._waiters_lock = runtime.lock()
+        self._woken_through = 0  # A later waiter for such an index finds it applied, and does not wait.
 
     def wait_applied(self, index: int, timeout: float | None) -> bool:
         """Block until ``index`` is applied, the FSM thread stops, or ``timeout`` seconds have passed.
@@ -94,8 +95,11 @@ class IndexWaits:
         """Wake only the threads whose index is applied. Waking the rest would only make them compete for the
         GIL.
         """
-        for index in list(self.awaited):
-            if index <= self._applied.index:
+        first, applied = self._woken_through + 1, self._applied.index
+        self._woken_through = applied
+        # Visit the new indexes or the awaited ones, whichever are fewer.
+        for index in range(first, applied + 1) if applied - first < len(self.awaited) else list(self.awaited):
+            if index <= applied:
                 self.wake(index)
 
     def wake(self, index: int) -> None:
