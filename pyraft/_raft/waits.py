@@ -4,12 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
+from math import inf
 from typing import Any
 
 from ..core.node import Node
 from ..core.read_index import StateRead, bind_fsm, require_value
-from ..errors import ConfigError, RaftError, ReadTimeoutError
+from ..errors import ConditionTimeoutError, ConfigError, RaftError, ReadTimeoutError
 from ..futures import ImmediateFuture, IndexFuture, RaftFuture
+
+
+class _Timeout:
+    """The error of a waiting read at its deadline. The read thread keeps this object, but not the read.
+
+    Attributes:
+        is_confirmed: Whether the predicate has rejected a linearizable read that began shortly before the deadline.
+    """
+
+    def __init__(self, id: str) -> None:
+        self._id = id
+        self.is_confirmed = False
+
+    def __call__(self) -> ReadTimeoutError:
+        text = f"read timed out on {self._id}: the predicate has accepted no result"
+        if self.is_confirmed:
+            return ConditionTimeoutError(text)
+        return ReadTimeoutError(
+            f"{text}, but this member may have missed a change, because it could not confirm its state with a "
+            "quorum. Retry on another member"
+        )
 
 
 class WaitingRead(RaftFuture[Any]):
@@ -30,11 +52,20 @@ class WaitingRead(RaftFuture[Any]):
         self._deadline = context.runtime.deadline(timeout)
         self._awaiting: list[None] = []  # One item for each task, because they may run in different threads.
         self._checked_type: type | None = None
-        first = StateRead(context.runtime, context.fsm, fsm, self._read_first)
-        first.function = getattr(function, "__qualname__", first.function)
-        first.add_done_callback(self._pass_on_failure)
-        self.add_waker(first.discard)
-        node.reader.submit(first, self._deadline)
+        self._name: str | None = getattr(function, "__qualname__", None)
+        self._timeout = _Timeout(node.id)
+        self._confirm_at = inf if self._deadline is None else self._deadline - context.config.election_timeout
+        self._is_short = self._confirm_at <= context.runtime.now()
+        self._submit(self._read_first, self._pass_on_failure)
+
+    def _submit(self, function: Callable[[], None], on_done: Callable[[Any], object]) -> None:
+        """Call ``function`` as a linearizable read, unless this future completes first."""
+        runner = self._node.context.fsm
+        read = StateRead(self._runtime, runner, runner.capabilities.fsm, function)
+        read.function = self._name or read.function
+        read.add_done_callback(on_done)
+        self.add_waker(read.discard)
+        self._node.reader.submit(read, self._deadline)
 
     def _pass_on_failure(self, first: Any) -> None:
         if (error := first.exception()) is not None:
@@ -46,8 +77,26 @@ class WaitingRead(RaftFuture[Any]):
             return
         node = self._node
         node.context.fsm.repeat_read(self, self._attempt)
-        text = f"read timed out on {node.id}: the predicate has accepted no result"
-        node.reader.watch(self, self._deadline, partial(ReadTimeoutError, text))
+        self._timeout.is_confirmed = self._is_short  # The first read is recent enough.
+        node.reader.watch(self, self._deadline, self._timeout)
+        if self._confirm_at < inf and not self._is_short:
+            alarm: RaftFuture[None] = RaftFuture(self._runtime)
+            alarm.add_done_callback(self._on_alarm)
+
+            def disarm() -> None:
+                alarm.try_set_result(None)
+
+            self.add_waker(disarm)
+            node.reader.watch(alarm, self._confirm_at, TimeoutError)
+
+    def _on_alarm(self, alarm: Any) -> None:
+        # The wait outlasts a failed confirmation, because the member may yet learn of a change before the deadline.
+        if type(alarm.exception()) is TimeoutError and not self.done():
+            self._submit(self._read_last, lambda read: read.exception())
+
+    def _read_last(self) -> None:
+        self._attempt()
+        self._timeout.is_confirmed = True
 
     def _attempt(self) -> None:
         """Read the state once. This runs on the FSM thread, for thousands of reads after each command."""

@@ -54,8 +54,8 @@ class Terms:
         pass
 
 
-async def lead(work, *ends, interval=1):
-    await LeaderTask("n1", work, interval).run(Terms(*ends))
+async def lead(work, *ends, interval=1, set_problem=lambda topic, text: None):
+    await LeaderTask("n1", work, interval, set_problem).run(Terms(*ends))
     return now()
 
 
@@ -190,3 +190,59 @@ def test_the_work_moves_to_the_next_leader_with_a_higher_token():
     calls = asyncio.Queue()
     with local_cluster(Recorder) as members:
         asyncio.run(main())
+
+
+def problems_of(fails, *ends, interval=1):
+    """Return the times at which a problem appears and disappears, if the calls fail while ``fails(now)``."""
+    changes, texts = [], [None]
+
+    async def work(token):
+        if fails(now()):
+            raise KeyError("password")
+
+    def set_problem(topic, text):
+        assert "password" not in (text or "")
+        if text != texts[-1]:
+            changes.append(now())
+            texts.append(text)
+
+    run(lead(work, *ends, interval=interval, set_problem=set_problem))
+    return changes
+
+
+def test_failures_are_a_problem_from_their_tenth_second_until_a_success():
+    assert problems_of(lambda time: 2 <= time < 15 or 20 <= time < 40, 50.5) == [12, 15, 30, 40]
+
+
+def test_each_leadership_counts_its_own_failures():
+    assert problems_of(lambda time: True, 12.5, 18, 30.5) == [10, 12.5, 28, 30.5]
+
+
+def test_passing_failures_are_no_problem():
+    assert problems_of(lambda time: time % 9 != 0, 60.5) == []
+    assert problems_of(lambda time: True, 500, interval=600) == []
+
+
+def test_a_failing_task_is_in_the_status_until_it_is_canceled(monkeypatch):
+    monkeypatch.setattr("pyraft._raft.leader_task._PROBLEM_SECONDS", 0)
+
+    async def main(raft):
+        async def succeed(token):
+            pass
+
+        failing, healthy = (
+            asyncio.create_task(raft.run_on_leader(work, interval=0.01))
+            for work in (lambda _: fail(), succeed)
+        )
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            while not raft.status().problems:
+                await asyncio.sleep(0.01)
+        for task in healthy, failing:
+            (problem,) = raft.status().problems
+            assert "keeps failing" in problem
+            task.cancel()
+            await asyncio.wait([task])
+        assert not raft.status().problems
+
+    with local_cluster(Recorder, size=1) as (raft,):
+        asyncio.run(main(raft))

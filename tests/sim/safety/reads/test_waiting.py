@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from pyraft import RaftShutdownError, ReadTimeoutError
+from pyraft import ConditionTimeoutError, RaftShutdownError, ReadTimeoutError
 from pyraft.configuration import Configuration
 from pyraft.core.state.leadership import Leadership
 from pyraft.runtime.limits import Limits
@@ -217,3 +217,41 @@ def test_deferred_pass_does_not_see_a_restore_that_a_shutdown_leaves_staged(scri
     cluster.scheduler.sleep(0.1)
     cluster.release("n1-read")
     assert isinstance(read.exception(TIMEOUT), RaftShutdownError)
+
+
+def watch(cluster, id, seconds):
+    read = cluster[id].read(lambda fsm: fsm.data.get(KEY), seconds, until=lambda value: value != "v0")
+    cluster.settle()
+    return read
+
+
+@pytest.mark.parametrize("id", ["n1", "n2"])
+@pytest.mark.parametrize("seconds", [TIMEOUT / 2, 5 * TIMEOUT])
+def test_timeout_on_a_healthy_member_confirms_that_the_condition_is_false(script, id, seconds):
+    cluster = script()
+    read = watch(cluster, id, seconds)
+    cluster.run(seconds - 0.01)
+    assert not read.done()
+    assert type(read.exception(0.02)) is ConditionTimeoutError
+
+
+@pytest.mark.parametrize("id", ["n1", "n2"])
+@pytest.mark.parametrize("obstacle", ["partition", "stuck state machine"])
+def test_timeout_on_a_member_that_may_have_missed_a_change_says_so(script, id, obstacle):
+    cluster = script()
+    read = watch(cluster, id, 5 * TIMEOUT)
+    cluster.run(3.9 * TIMEOUT)
+    cluster.partition([id]) if obstacle == "partition" else cluster.hold(f"{id}-fsm")
+    cluster.run(1.09 * TIMEOUT)
+    assert not read.done()
+    error = read.exception(0.02)
+    assert type(error) is ReadTimeoutError and "may have missed a change" in str(error)
+    cluster.release(f"{id}-fsm")
+
+
+def test_change_after_the_confirmation_still_ends_the_wait(script):
+    cluster = script()
+    read = watch(cluster, "n2", 5 * TIMEOUT)
+    cluster.run(4.5 * TIMEOUT)
+    cluster.write("n1")
+    assert read.result(TIMEOUT) == "v1"
