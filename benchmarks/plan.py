@@ -11,6 +11,7 @@ from .subjects import (
     GO,
     PYRAFT,
     PYRAFT_GRPC,
+    PYRAFT_SECRET,
     PYRAFT_TCP,
     PYSYNCOBJ,
     SUBJECTS_BY_NAME,
@@ -277,11 +278,19 @@ def other() -> list[Group]:
     ]
 
 
+def with_tls() -> list[Group]:
+    """Return the plan that compares TLS from a secret with plain text (two minutes)."""
+    grpc, tcp = PYRAFT_SECRET
+    subjects = [PYRAFT_GRPC, grpc, PYRAFT_TCP, tcp]
+    return [Group("tls", subjects, 12, [ONE, *PEAK], seconds=0.4, warm_up=0.1, takes_turns=True)]
+
+
 PLANS = {
     "ours": ours,
     "peers": with_peers,
     "published": published,
     "other": other,
+    "tls": with_tls,
     "all": everything,
     "catch-up": catching_up,
 }

@@ -117,15 +117,20 @@ def open_server(settings: dict[str, Any], fsm: ChecksumFSM) -> Raft:
     address = members[settings["id"]]
     config = Config(local_id=settings["id"], **settings["config"])
     transport: Any = None
+    tls = None
+    if "secret" in settings:
+        from pyraft.transport import Tls
+
+        tls = Tls.from_secret(settings["secret"])
     if settings["transport"] == "tcp":
         from pyraft.transport import TcpTransport
 
-        transport = TcpTransport(address)
+        transport = TcpTransport(address, tls=tls)
     if settings["store"] == "memory":
         if transport is None:
             from pyraft.transport import GrpcTransport
 
-            transport = GrpcTransport(address)
+            transport = GrpcTransport(address, tls=tls)
         return _in_memory(config, fsm, members, transport)
     return Raft.open(
         settings["path"],
@@ -135,6 +140,7 @@ def open_server(settings: dict[str, Any], fsm: ChecksumFSM) -> Raft:
         bootstrap=members,
         config=config,
         transport=transport,
+        tls=tls if transport is None else None,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 from . import peers
 
 CHECKOUT = Path(__file__).parent.parent
+_SECRET = os.urandom(32).hex()
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,8 @@ class Subject:
     label: str = ""
     sync_delay_ms: float = 0
     """The time that is added to each sync. It is not part of the name, so a group can have only one."""
+    has_secret: bool = False
+    """For pyraft, whether the servers use TLS from a shared secret."""
 
     @property
     def libraries(self) -> tuple[str, ...]:
@@ -36,6 +40,7 @@ class Subject:
     @property
     def name(self) -> str:
         own = f"{self.library}-{self.store}-{self.transport}{'-tuned' if self.tuned else ''}"
+        own += "-secret" if self.has_secret else ""
         return f"{own}@{self.label}" if self.label else own
 
     @property
@@ -54,6 +59,7 @@ class Subject:
         transports = {"tcp": "TCP", "grpc": "gRPC"}
         title = f"{libraries[self.library]}, {stores[self.store]}, {transports[self.transport]}"
         title += ", tuned" if self.tuned else ""
+        title += ", with a secret" if self.has_secret else ""
         title += ", never flushes" if self.library == "pysyncobj" else ""
         return f"{title} ({self.label})" if self.label else title
 
@@ -74,6 +80,8 @@ class Subject:
             "sync_delay_ms": self.sync_delay_ms,
             "library": self.checkout or str(CHECKOUT),
         }
+        if self.has_secret:
+            all_settings["secret"] = _SECRET
         text = json.dumps(all_settings)
         if self.library == "hashicorp":
             return [str(peers.go_binary()), text]
@@ -100,8 +108,9 @@ GO += [Subject("hashicorp", store, "tcp", True) for store in ("boltdb-cached", "
 GO_CACHED_GRPC = Subject("hashicorp", "wal-cached", "grpc", True)
 GO_MEMORY = [Subject("hashicorp", "memory", "tcp", tuned) for tuned in (False, True)]
 PYRAFT_MEMORY_GRPC = Subject("pyraft", "memory", "grpc")
+PYRAFT_SECRET = [Subject("pyraft", "lmdb", transport, has_secret=True) for transport in ("grpc", "tcp")]
 PYSYNCOBJ = Subject("pysyncobj", "journal", "tcp")
 SUBJECTS_BY_NAME = {
     subject.name: subject
-    for subject in [*PYRAFT, PYRAFT_MEMORY_GRPC, *GO, GO_CACHED_GRPC, *GO_MEMORY, PYSYNCOBJ]
+    for subject in [*PYRAFT, *PYRAFT_SECRET, PYRAFT_MEMORY_GRPC, *GO, GO_CACHED_GRPC, *GO_MEMORY, PYSYNCOBJ]
 }

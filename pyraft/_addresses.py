@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import unicodedata
 
-from .errors import ConfigError
+from .errors import ConfigError, TransportError
 
 _JOINERS = "\u200c\u200d"
 """The zero-width non-joiner and joiner. They are invisible, but some scripts need them within words."""
@@ -87,6 +87,59 @@ def is_wildcard_host(host: str) -> bool:
     return not host.strip("0:") if ":" in host else host in ("", "0.0.0.0")  # noqa: S104  (compared, never bound)
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether ``host`` is "localhost" or a loopback address. No name is looked up."""
+    from ipaddress import ip_address  # imported lazily to keep `import pyraft` fast
+
+    try:
+        address = ip_address(host.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        return host.lower().removesuffix(".") == "localhost"
+    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+
+def listens_on_loopback(address: str, name: str) -> bool:
+    """Return whether every IP address that a listener at ``address`` could bind is a loopback address.
+
+    Raises:
+        ConfigError: If ``address``, the value of the argument ``name``, is not of the form host:port.
+        TransportError: If its host cannot be resolved, which may be temporary.
+    """
+    import socket  # imported lazily to keep `import pyraft` fast
+
+    host, port = split_address(address, name)
+    if is_wildcard_host(host):
+        return False
+    if _is_ip(host):
+        return is_loopback(host)
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except (OSError, ValueError) as error:  # ValueError: the name cannot be encoded.
+        from ._advice import describe_listen_error
+
+        cause = error if isinstance(error, OSError) else OSError(str(error))
+        raise TransportError(describe_listen_error(address, port, cause)) from error
+    return all(is_loopback(str(socket_address[0])) for *_, socket_address in found)
+
+
+def check_member_port(address: str, name: str, tls: object) -> None:
+    """Refuse a member port that other machines can reach, unless ``tls`` protects it or is False.
+
+    Only the listening address counts, so that a member behind a sidecar can advertise any address.
+
+    Raises:
+        ConfigError: If the port would be open. ``name`` is the argument that gave ``address``.
+        TransportError: If the host cannot be resolved.
+    """
+    if tls is None and not listens_on_loopback(address, name):
+        raise ConfigError(
+            f"the member port {address} has no TLS, so anyone who reaches it could read and change all data. "
+            "Create one secret with `openssl rand -hex 32`, and start every member with "
+            "tls=Tls.from_secret(secret). If the cluster already runs without TLS, keep it running with tls=False, "
+            'and then follow "Enable TLS in a running cluster" in docs/operations/security.md'
+        )
+
+
 def client_address(clients: str, address: str) -> str:
     """Return the address at which clients can reach a member.
 
@@ -153,10 +206,8 @@ def is_loopback_address(address: str) -> bool:
 
     Other names are not resolved, because a production host's own name often resolves to 127.0.1.1.
     """
-    from ipaddress import ip_address  # imported lazily to keep `import pyraft` fast
-
-    host = address.rpartition(":")[0].removeprefix("[").removesuffix("]").lower()
-    return host.rpartition(".")[2] == "localhost" or (_is_ip(host) and ip_address(host).is_loopback)
+    host = address.rpartition(":")[0]
+    return is_loopback(host) or host.lower().endswith(".localhost")
 
 
 def _is_ip(host: str) -> bool:

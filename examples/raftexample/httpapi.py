@@ -25,6 +25,16 @@ class Handler(BaseHTTPRequestHandler):
     timeout = 60  # seconds before an idle connection is closed
     server: Api
 
+    def parse_request(self):
+        """Refuse what a web page can make the user's browser send to a loopback port."""
+        if not super().parse_request():
+            return False
+        host = self.headers.get("Host", "localhost").partition(":")[0].lower()
+        if "Origin" in self.headers or host not in ("127.0.0.1", "localhost"):
+            self.send_error(403, "Requests from web pages and for other hosts are not allowed")
+            return False
+        return True
+
     def do_GET(self):
         try:
             # Make the following read linearizable. This works on any member.

@@ -5,6 +5,7 @@ Run: python raftexample.py --id 1 --cluster http://127.0.0.1:12379 --port 12380
 
 import argparse
 from functools import partial
+from pathlib import Path
 from threading import Thread
 
 from httpapi import Api, parse_address
@@ -12,6 +13,7 @@ from kvstore import KeyValueStore
 from member import Member
 
 from pyraft import Config, Raft, run
+from pyraft.transport import Tls
 
 SNAPSHOT_ENTRIES = 10_000
 
@@ -28,6 +30,9 @@ def main():
     parser.add_argument(
         "--join", action="store_true", help="join an existing cluster, which must add this member first"
     )
+    parser.add_argument(
+        "--secret-file", type=Path, help="the members' secret, which is required beyond loopback"
+    )
     options = parser.parse_args()
 
     members = {str(id): parse_address(url) for id, url in enumerate(options.cluster.split(","), 1)}
@@ -35,10 +40,13 @@ def main():
     if id not in members:
         parser.error(f"--id must be between 1 and {len(members)}, got {id}; list this member in --cluster")
     store = KeyValueStore()
-    run(partial(open_member, id, members, store, options.join), partial(serve, options.port, store))
+    run(
+        partial(open_member, id, members, store, options.join, options.secret_file),
+        partial(serve, options.port, store),
+    )
 
 
-def open_member(id, members, store, join):
+def open_member(id, members, store, join, secret_file=None):
     config = Config(
         snapshot_threshold=SNAPSHOT_ENTRIES,
         snapshot_interval=5.0,  # seconds between checks of the threshold
@@ -52,6 +60,7 @@ def open_member(id, members, store, join):
         fsm=store,
         bootstrap=None if join else members,
         config=config,
+        tls=secret_file and Tls.from_secret(secret_file.read_text("utf-8-sig")),
     )
 
 

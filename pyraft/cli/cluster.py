@@ -22,7 +22,7 @@ from urllib.parse import quote, urlencode
 from .._addresses import client_address, split_address
 from .._advice import shell_word
 from ..client.http.connection import ClosedWithoutResponseError, LivenessCheck, ResponseStream
-from ..client.http.endpoints import EndpointPool, needs_tls, parse_endpoints
+from ..client.http.endpoints import EndpointPool, check_plain_token, needs_tls, parse_endpoints
 from ..client.http.retry import (
     CHECK_PATH,
     AttemptTimeout,
@@ -704,8 +704,11 @@ def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
 
 
 def _load_tls(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
+    servers = strip_quotes(options.servers)
     try:
-        is_https = needs_tls(strip_quotes(options.servers), "--ca" if options.ca else None)
+        is_https = needs_tls(servers, "--ca" if options.ca else None)
+        if not (is_https or options.ca or options.certificate) and read_token(options):
+            check_plain_token(servers, "pass --ca FILE, or set PYRAFT_CA")
     except ConfigError as error:
         raise ExitError(USAGE, str(error)) from error
     if not options.ca:
@@ -745,14 +748,11 @@ def _load_tls(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
 
 
 def _read_pem(option: str, path: str) -> bytes:
-    """Read a PEM file, accepting the encodings in which Windows tools save text."""
-    from ..transport.tls import as_utf8
+    from pathlib import Path
+
+    from ..transport.tls import read_pem
 
     try:
-        with open(path, "rb") as file:
-            pem = as_utf8(file.read())
-    except OSError as error:
-        raise ExitError(USAGE, f"failed to read {option} {path!r}: {error.strerror}") from error
-    if b"-----BEGIN" not in pem:
-        raise ExitError(USAGE, f"{option} {path!r} is not a PEM file: it has no '-----BEGIN ...' line")
-    return pem
+        return read_pem(Path(path))
+    except ConfigError as error:
+        raise ExitError(USAGE, f"{option}: {str(error).removeprefix('tls: ')}") from error

@@ -7,16 +7,17 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 from weakref import finalize
 
-from .._addresses import split_address
+from .._addresses import check_member_port, split_address
 from .._advice import TLS_WITH_TRANSPORT
 from ..client import Client
 from ..config import Config
-from ..errors import ConfigError
+from ..errors import ConfigError, TransportError
 from ..runtime import checked_timeout
 from ..runtime.durations import Duration, to_seconds
 from ..runtime.fs import check_directory_path
@@ -48,7 +49,7 @@ def embed(
     advertise: str | None = None,
     join: str | Iterable[str] | None = None,
     clients: str | None = None,
-    tls: Tls | None = None,
+    tls: Tls | Literal[False] | None = None,
     rights: AccessList | None = None,
     insecure: bool = False,
     hosts: Iterable[str] = (),
@@ -87,8 +88,8 @@ def embed(
         advertise: The address at which other members reach this one. Defaults to this member's in ``members``.
         join: The addresses of members of a running cluster to join instead of bootstrapping one, as for ``Server``.
         clients: A "host:port" on which the member also serves HTTP, for the dashboard, Prometheus and remote
-            clients. An address other than loopback requires ``tls``, ``rights`` or ``insecure``.
-        tls: Certificates for the member port and for ``clients``.
+            clients. It needs the same protection as for ``pyraft.server.Server``.
+        tls: As for ``pyraft.server.Server``. It is required unless ``address`` is a loopback address.
         rights, insecure, hosts: As for ``pyraft.server.Server``. They apply to ``clients``, not to the socket.
         config, verify_interval, hold_migrations: As for ``pyraft.server.Server``.
         ttl, timeout: As for ``Client``.
@@ -118,7 +119,9 @@ def embed(
     if transport is None:
         for name, listed in (members or {}).items():
             split_address(listed, f"members[{name!r}]")
-    elif tls is not None:
+        with suppress(TransportError):  # A running member needs no DNS, and a new one repeats the check.
+            check_member_port(server["address"], "address", tls)
+    elif tls:
         raise ConfigError(TLS_WITH_TRANSPORT)
     parts = zip(PARTS, (log_store, stable_store, snapshot_store, transport), strict=True)
     settings = {
@@ -206,14 +209,17 @@ def _encode_config(config: object) -> Message | None:
     return None if config is None or config == Config() else asdict(config)
 
 
-def _encode_tls(tls: object) -> Message | None:
-    """Return the arguments of ``Tls.from_files``, which follows a rotation, or else those of ``Tls``."""
-    if tls is None:
+def _encode_tls(argument: object) -> Message | Literal[False] | None:
+    """Return the secret, or the arguments of ``Tls.from_files``, which follows a rotation, or those of ``Tls``."""
+    if argument is None:
         return None
-    from ..transport.tls import Tls
+    from ..transport.tls import checked_tls, secrets_of
 
-    if not isinstance(tls, Tls):
-        raise ConfigError(f"tls must be a pyraft.transport.Tls, got {type(tls).__name__}: use Tls.from_files")
+    tls = checked_tls(argument)
+    if tls is None:
+        return False
+    if secrets_of(tls):  # Each worker derives other certificates, which would restart the member.
+        return {"secret": " ".join(secrets_of(tls)), "hosts": sorted(tls._hosts)}
     if tls.files is not None:
         *files, client_ca = (file and os.path.abspath(file) for file in (*tls.files, tls.client_ca_file))
         return {"files": files, "client_ca": client_ca}
@@ -224,14 +230,19 @@ def _encode_tls(tls: object) -> Message | None:
 
 
 def _encode_client_port(
-    clients: str, tls: Tls | None, rights: AccessList | None, insecure: bool, hosts: Iterable[str]
+    clients: str,
+    tls: Tls | Literal[False] | None,
+    rights: AccessList | None,
+    insecure: bool,
+    hosts: Iterable[str],
 ) -> Message:
     """Return the arguments of ``Server`` for a client port. A mistake must fail before a running member stops."""
-    from ..server.http.auth import LEVELS, checked_hosts
-    from ..server.server import _check_access_control, _check_security_types
+    from ..server.client_port import checked_client_port
+    from ..server.http.auth import checked_hosts
+    from ..server.http.token_file import LEVELS
 
-    _check_security_types(tls, rights, insecure)
-    _check_access_control(split_address(clients, "clients")[0], clients, tls, rights, insecure)
+    with suppress(TransportError):  # A running member needs no DNS, and a new one repeats the check.
+        split_address(checked_client_port(clients, tls, rights, insecure).address, "clients")
     port: Message = {"clients": clients, "insecure": insecure, "hosts": sorted(checked_hosts(hosts))}
     if rights is not None and rights.file is not None:
         port["rights"] = os.path.abspath(rights.file)

@@ -12,6 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from ..client import Client
+from ..client.http.endpoints import check_plain_token, needs_tls
 from ..errors import ConfigError
 from ..transport.tls import Tls
 
@@ -36,13 +37,16 @@ class Connection:
     follow: bool = True
 
     @classmethod
-    def from_options(cls, servers: str | Iterable[str], options: Mapping[str, Any]) -> Connection:
+    def from_options(
+        cls, servers: str | Iterable[str], options: Mapping[str, Any], tls: Tls | ssl.SSLContext | None = None
+    ) -> Connection:
         """Read the settings from a configuration file's section or a URL's query, without contacting a server.
 
         Args:
             servers: The client addresses of one or more members.
             options: ``token``; the paths ``ca``, ``certificate`` and ``key``; and ``follow``, which may be
                 text. Other options are ignored.
+            tls: As for ``Client``; an alternative to the options that name files.
 
         Raises:
             ConfigError: A setting is invalid, or a file cannot be read.
@@ -57,11 +61,16 @@ class Connection:
             raise ConfigError(
                 "certificate and key also need ca, the CA certificate that verifies the servers"
             )
+        if tls is not None and files["ca"]:
+            raise ConfigError("tls cannot be combined with ca, certificate and key")
+        servers = [*servers] if isinstance(servers, Iterator) else servers  # Each client reads them again.
+        if options.get("token") and tls is None and not files["ca"] and not needs_tls(servers, None):
+            check_plain_token(servers, "set the option ca")
         follow = options.get("follow", True)
         connection = cls(
-            [*servers] if isinstance(servers, Iterator) else servers,  # Each client reads them again.
+            servers,
             options.get("token"),
-            Tls.from_files(*files.values()) if files["ca"] else None,
+            Tls.from_files(*files.values()) if files["ca"] else tls,
             _BOOLEANS.get(follow.lower(), follow) if isinstance(follow, str) else follow,  # type: ignore[arg-type]
         )
         connection.client().close()  # The client validates the remaining settings.

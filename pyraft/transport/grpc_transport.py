@@ -23,11 +23,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from inspect import unwrap
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Literal
 
 import grpc
 
-from .._addresses import split_address
+from .._addresses import check_member_port, split_address
 from .._advice import describe_listen_error
 from ..configuration import Server
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
@@ -73,7 +73,7 @@ from ._snapshot_stream import RESPONSE_TIMEOUT_FACTOR, SnapshotSender
 from .admin import AdminService
 from .base import AppendPipeline, IncomingRpc, RpcHandler
 from .network import NetworkTransport, StreamLimiter, check_advertised, grpc_authority, grpc_bind, grpc_target
-from .tls import Certificates, Tls
+from .tls import MEMBER_NAME, Certificates, Tls, checked_tls, checks_hosts
 
 # gRPC imports this module for its first channel, which a background thread opens. The import creates loggers,
 # which would break an application that iterates over the table of loggers at that moment.
@@ -101,7 +101,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         self,
         bind: str,
         advertise: str | None = None,
-        tls: Tls | None = None,
+        tls: Tls | Literal[False] | None = None,
         *,
         admin: bool = False,
         max_message_bytes: int = 64 * 1024 * 1024 + 64 * 1024,
@@ -112,7 +112,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         Args:
             bind: The ``host:port`` to listen on. Port 0 selects a free port.
             advertise: The address at which peers reach this server. Defaults to ``bind``.
-            tls: The mutual TLS settings, or None for plaintext.
+            tls: The mutual TLS settings, which are required beyond loopback. False allows plain text there.
             admin: Whether to also serve the API of the ``raftadmin`` command. Any client that can reach this
                 address (with a valid certificate, if ``tls`` is set) can then change the membership, transfer
                 leadership, shut down the server and apply commands to the FSM.
@@ -125,10 +125,12 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         Raises:
             TransportError: The address cannot be bound.
             ConfigError: ``bind`` or ``advertise`` is not an address that peers can use, or ``tls`` is
-                invalid.
+                invalid or missing.
         """
         host, port = split_address(bind, "bind")
         advertised = check_advertised(bind, advertise)
+        check_member_port(bind, "bind", tls)
+        tls = checked_tls(tls)
         # True if the transport is bound to the same address that it advertises to its peers.
         self.listens_there = advertised == bind
         name = f"pyraft-grpc-{bind}"
@@ -166,8 +168,8 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             reason = bind_error(host, port)
             if reason is None and self._certificates is not None:
                 raise ConfigError(
-                    f"cannot listen on {bind} with these tls settings: certificate and private_key do not "
-                    "match, or one of them cannot be parsed"
+                    f"cannot listen on {bind}, because gRPC rejects the certificate or its private key. Use an "
+                    "RSA or P-256 key"
                 ) from error
             raise TransportError(describe_listen_error(bind, port, reason or OSError(str(error)))) from error
 
@@ -334,11 +336,12 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
 
     def _new_channel(self, address: str, ips: Sequence[str]) -> grpc.Channel:
         target = grpc_target(address, ips)
+        tls = None if self._certificates is None else self._certificates.current()
         # TLS verifies the peer's certificate against the authority.
-        options = [*self._channel_options, ("grpc.default_authority", grpc_authority(address))]
-        if self._certificates is None:
+        authority = grpc_authority(address) if tls is None or checks_hosts(tls) else MEMBER_NAME
+        options = [*self._channel_options, ("grpc.default_authority", authority)]
+        if tls is None:
             return _untraced(grpc.insecure_channel)(target, options=options)
-        tls = self._certificates.current()
         credentials = grpc.ssl_channel_credentials(tls.ca, tls.private_key, tls.certificate)
         return _untraced(grpc.secure_channel)(target, credentials, options=options)
 

@@ -6,16 +6,16 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 import re
 import ssl
 import tempfile
 from base64 import b64decode
 from calendar import timegm
-from collections.abc import Iterator, Sequence
+from codecs import BOM_UTF8
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -25,6 +25,11 @@ from ..runtime.threads import Runtime
 
 _CERTIFICATE = re.compile(rb"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----.*?-----END \1-----", re.DOTALL)
 _ENCRYPTED = re.compile(rb"-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: *4, *ENCRYPTED")
+_SECRET_CA = re.compile(rb"\x1epyraft secret [0-9a-f]{16}\Z")
+"""The end of the DER-encoded subject of a CA that is derived from a secret."""
+
+MEMBER_NAME = "pyraft"
+"""The name in every certificate that is derived from a secret."""
 
 Stamp = tuple[int, int, int, int] | None
 
@@ -32,6 +37,7 @@ _RELOAD_INTERVAL = 60.0  # Seconds between file checks while no new connections 
 _MIN_RELOAD_INTERVAL = 1.0  # Minimum seconds between file checks triggered by new connections.
 _EXPIRY_CHECK_INTERVAL = 5.0
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not name.
+_MAX_FILE_BYTES = 16 << 20
 _HOUR = 60 * 60
 _DAY = 24 * _HOUR
 _EXPIRY_WARNING_DAYS = 21
@@ -45,11 +51,11 @@ life.
 class Tls:
     """Settings for mutual TLS: both sides present a certificate, and both must be signed by ``ca``.
 
-    Any certificate that ``ca`` signed can act as a member, so give the cluster its own CA and issue client
-    certificates from ``client_ca``. A member's certificate must name the host at which other servers and
-    clients reach it. If it has an extendedKeyUsage, that must include both serverAuth and clientAuth.
+    Members usually get their settings from ``from_secret``. A client with a bearer token needs only ``ca``.
 
-    A client that authenticates with a bearer token needs only ``ca``.
+    With your own certificates, any certificate that ``ca`` signed can act as a member, so give the cluster its
+    own CA and issue client certificates from ``client_ca``. A member's certificate must name the host at which
+    others reach it. If it has an extendedKeyUsage, that must include both serverAuth and clientAuth.
     """
 
     certificate: bytes = b""
@@ -67,6 +73,31 @@ class Tls:
     """The paths of ``certificate``, ``private_key`` and ``ca``, set by ``from_files``."""
     client_ca_file: Path | None = field(default=None, kw_only=True)
     """The path of ``client_ca``, set by ``from_files``."""
+    _secrets: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
+    _hosts: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
+
+    @classmethod
+    def from_secret(cls, secret: str, *, hosts: Iterable[str] = ()) -> Tls:
+        """Derive a member's settings from the secret that all members share. They never expire.
+
+        Whoever has the secret controls the cluster, so clients get a token and the output of ``pyraft ca``.
+
+        Args:
+            secret: The 64 hexadecimal digits that ``openssl rand -hex 32`` prints. During a rotation, pass
+                several secrets, separated by whitespace. The first identifies this member, and all are trusted.
+            hosts: Host names and IP addresses for the certificate, if your own web server presents it to clients
+                such as curl. Members and pyraft's clients need none.
+
+        Raises:
+            ConfigError: The secret is anything else, such as a path or a placeholder, or a host is not a string.
+        """
+        from ._secret import issue, parse_secrets  # cryptography is slow to import.
+
+        secrets = parse_secrets(secret)
+        names = (*hosts,) if isinstance(hosts, Iterable) and not isinstance(hosts, str) else (hosts,)
+        if not all(isinstance(name, str) for name in names):
+            raise ConfigError("tls: hosts must be a list of host names as strings, such as ['db1.example']")
+        return cls(*issue(secrets, MEMBER_NAME, names), _secrets=secrets, _hosts=names)
 
     @classmethod
     def from_files(
@@ -85,13 +116,13 @@ class Tls:
         cert_file, key_file, ca_file, client_ca_file = (
             None if file is None else Path(file) for file in (certificate, private_key, ca, client_ca)
         )
-        cert_pem, key_pem = _read(cert_file), _read(key_file)
+        cert_pem, key_pem = read_pem(cert_file), read_pem(key_file)
         _reject_encrypted(key_pem, key_file)
         return cls(
             cert_pem,
             key_pem,
-            _read(ca_file),
-            client_ca=_read(client_ca_file) or None,
+            read_pem(ca_file),
+            client_ca=read_pem(client_ca_file) or None,
             files=(cert_file, key_file, ca_file),
             client_ca_file=client_ca_file,
         )
@@ -117,7 +148,7 @@ class Tls:
         for name in names:
             value = getattr(self, name)
             if isinstance(value, bytes):
-                value = as_utf8(value)
+                value = _without_margins(value)
                 object.__setattr__(self, name, value)
             if not isinstance(value, bytes) or b"-----BEGIN" not in value:
                 raise ConfigError(
@@ -126,16 +157,96 @@ class Tls:
         _reject_encrypted(self.private_key)
 
 
-def _read(file: Path | None) -> bytes:
+def checked_tls(tls: object) -> Tls | None:
+    """Return the settings in a member's argument ``tls``, or None if it is None or False.
+
+    Raises:
+        ConfigError: The argument has another type. The message omits the value, which may be the secret.
+    """
+    if tls is None or tls is False:
+        return None
+    if not isinstance(tls, Tls):
+        raise ConfigError(
+            f"tls must be a pyraft.transport.Tls, got {type(tls).__name__}: use Tls.from_secret or Tls.from_files"
+        )
+    return tls
+
+
+def secrets_of(tls: Tls) -> tuple[str, ...]:
+    """Return the secrets from which the settings were derived, if any."""
+    return tls._secrets
+
+
+def load_secret(file: str | os.PathLike[str]) -> Tls:
+    """Return ``Tls.from_secret`` for the text of a file.
+
+    Raises:
+        ConfigError: The file cannot be read, or contains anything but secrets.
+    """
+    from ..runtime.text_files import decode_text
+
+    if re.search("[0-9a-fA-F]{64}", os.path.basename(file)) and not os.path.exists(file):
+        raise ConfigError("tls: expected the path of the secret's file, but got what looks like the secret")
+    content = _read_bytes(Path(file))
+    try:
+        return Tls.from_secret(decode_text(content, str(file)))
+    except ConfigError as error:
+        raise ConfigError(f"cannot use the secret in {file}: {str(error).removeprefix('tls: ')}") from None
+
+
+def naming_hosts(tls: Tls, hosts: Iterable[str]) -> Tls:
+    """Return settings whose certificate also names ``hosts``, for clients such as curl. Only a secret allows that."""
+    if not tls._secrets:
+        return tls
+    from ._secret import issue
+
+    certificate, private_key, _ = issue(tls._secrets, MEMBER_NAME, [*tls._hosts, *hosts])
+    return replace(tls, certificate=certificate, private_key=private_key)
+
+
+def checks_hosts(tls: Tls) -> bool:
+    """Return whether a server's certificate must name the host that was dialed.
+
+    A CA that is derived from a secret signs only members, each of which can issue itself any name. The check
+    would then keep nobody out, but would fail behind every load balancer and address translation.
+    """
+    authorities = identities(tls.ca)
+    return not (authorities and all(_SECRET_CA.search(ca.subject) for ca in authorities))
+
+
+def read_pem(file: Path | None) -> bytes:
+    """Return the content of a PEM file, or nothing for None.
+
+    Raises:
+        ConfigError: The file cannot be read, or is not PEM.
+    """
     if file is None:
         return b""
-    try:
-        content = as_utf8(file.read_bytes())
-    except OSError as error:
-        raise ConfigError(f"tls: cannot read {file}: {error.strerror or error}") from error
+    content = _read_bytes(file)
     if not content:  # A file that is being rewritten must not be mistaken for "no certificate".
         raise ConfigError(f"tls: {file} is not PEM: the file is empty")
+    if b"-----BEGIN" not in content:
+        from ..runtime.text_files import decode_text
+
+        decode_text(content, str(file))  # Another encoding is the likely cause, and has its own message.
+        raise ConfigError(f"tls: {file} is not PEM: it has no '-----BEGIN ...' line")
+    return _without_margins(content)
+
+
+def _read_bytes(file: Path) -> bytes:
+    try:
+        with file.open("rb") as source:
+            content = source.read(_MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise ConfigError(f"tls: cannot read {file}: {error.strerror or error}") from error
+    if len(content) > _MAX_FILE_BYTES:
+        raise ConfigError(f"tls: {file} is larger than {_MAX_FILE_BYTES >> 20} MiB. Check the path")
     return content
+
+
+def _without_margins(pem: bytes) -> bytes:
+    """Remove the indentation of a copy from YAML, and the byte order marks of files that were joined."""
+    return re.sub(rb"(?m)^[ \t]+", b"", pem.replace(BOM_UTF8, b""))
 
 
 def _reject_encrypted(key: bytes, file: Path | None = None) -> None:
@@ -146,12 +257,6 @@ def _reject_encrypted(key: bytes, file: Path | None = None) -> None:
             f"tls: the private key{where} is encrypted, and pyraft does not ask for a passphrase. Decrypt it "
             f"with `openssl pkey -in ENCRYPTED -out PLAIN` and restrict access to the new file"
         )
-
-
-def as_utf8(text: bytes) -> bytes:
-    """Convert ``text`` to plain UTF-8. Windows tools may add a byte order mark or write UTF-16."""
-    encoding = json.detect_encoding(text)
-    return text if encoding == "utf-8" else text.decode(encoding, "replace").encode()
 
 
 def file_stamp(file: Path) -> Stamp:
@@ -198,27 +303,45 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate CA can be the trust anchor.
     if purpose != "connect":
         context.num_tickets = 0  # Session tickets would look like unsolicited data on an idle connection.
+    elif not checks_hosts(tls):
+        context.check_hostname = False
     if purpose == "client port" and tls.client_ca is not None:
-        _trust(context, "client_ca", tls.client_ca)
-    if not tls.certificate:
-        _trust(context, "ca", tls.ca)
-        return context
-    try:
-        pem = tls.private_key + b"\n" + tls.certificate
-        with _as_file(pem) as chain, _as_file(pem) as key:
-            try:
-                context.load_cert_chain(chain, key, password="")  # With a password, OpenSSL never prompts.
-            except OSError as error:
-                if error.errno != errno.ESPIPE:  # A harmless seek on a pipe hides OpenSSL's own error.
-                    raise
-                raise ValueError("OpenSSL rejected them") from error
-        context.load_verify_locations(cadata="\n".join(certificate_blocks(tls.ca)))
-    except (ssl.SSLError, ValueError) as error:
-        raise ConfigError(
-            "invalid tls settings: certificate and private_key do not match, or certificate, private_key "
-            f"or ca cannot be parsed ({error})"
-        ) from error
+        _trust(context, _label("client_ca", tls.client_ca_file), tls.client_ca)
+    _trust(context, _label("ca", tls.files and tls.files[2]), tls.ca)
+    if tls.certificate:
+        _present(context, tls)
     return context
+
+
+def _label(name: str, file: Path | None) -> str:
+    return f"{name} in {file}" if file else name
+
+
+def _present(context: ssl.SSLContext, tls: Tls) -> None:
+    """Load the certificate and its key. OpenSSL's error does not say which is at fault, so test each."""
+    pem = tls.private_key + b"\n" + tls.certificate
+    try:
+        with _as_file(pem) as chain, _as_file(pem) as key_file:
+            context.load_cert_chain(chain, key_file, password="")  # With a password, OpenSSL never prompts.
+    except OSError as error:
+        # A harmless seek on a pipe hides OpenSSL's own error.
+        if not isinstance(error, ssl.SSLError) and error.errno != errno.ESPIPE:
+            raise
+        certificate = _label("the certificate", tls.files and tls.files[0])
+        key = _label("the private key", tls.files and tls.files[1])
+        _trust(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate, tls.certificate)
+        reason = getattr(error, "reason", None) or ""
+        if b"PRIVATE KEY-----" not in pem:
+            problem = f"{key} has no '-----BEGIN PRIVATE KEY-----' line. Pass the key, not a certificate"
+        elif reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+            problem = f"{key} and {certificate} do not match. Pass the key for which it was issued"
+        elif reason.endswith(("TOO_SMALL", "TOO_WEAK")):
+            problem = f"{certificate} is too weak for OpenSSL ({reason}). Issue one with a P-256 key"
+        elif isinstance(error, ssl.SSLError):
+            problem = f"{key} cannot be parsed ({error}). Copy the whole key again"
+        else:
+            problem = f"{key} and {certificate} do not match, or the key cannot be parsed"
+        raise ConfigError(f"tls: {problem}") from error
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import socket
 import threading
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,8 @@ from pyraft.server import App
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import agreed_leader
 from tests.support.ports import free_addresses
+
+_OPEN_APP = partial(App, insecure=True)
 
 
 @contextmanager
@@ -36,7 +39,7 @@ def mounted(app, path, host="127.0.0.1", **options):
 
 
 @contextmanager
-def running_apps(root, size=3, new_app=App, new_fsm=Store, path="", **options):
+def running_apps(root, size=3, new_app=_OPEN_APP, new_fsm=Store, path="", **options):
     """Like ``running``, but yield members that mount ``new_app(raft, fsm)`` under ``path``."""
     addresses = {f"n{number}": address for number, address in enumerate(free_addresses(size), 1)}
     with ExitStack() as cluster:

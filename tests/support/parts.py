@@ -37,6 +37,7 @@ QUICK = (
     "tests/integration/membership/test_recovery_state_machines.py::test_recovered_server_that_starts_late_cannot_undo_a_write",
     "tests/integration/membership/test_recovery_state_machines.py::test_used_state_machine_counts_as_new_once_it_has_loaded_a_snapshot",
     "tests/integration/membership/test_recovery_state_machines.py::test_used_state_machine_leaves_the_log_alone",
+    "tests/integration/server/test_access.py",
     "tests/integration/server/test_app_beside_a_server.py",
     "tests/integration/server/test_command_names.py",
     "tests/integration/server/test_correct_applications.py",

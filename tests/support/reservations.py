@@ -89,13 +89,9 @@ class Service:
         if not (shutil.which("openssl") and shutil.which("curl")):
             pytest.skip("needs openssl and curl")
         caller, start, watch, *_ = blocks("run-it-in-production", "sh")
-        self.run(
-            blocks("../operations/security", "sh")[0]
-            + "issue n4 members-ca serverAuth,clientAuth DNS:localhost"
-        )
         self.source(caller + start.partition("python -m")[0] + watch.partition("pyraft status")[0])
         self.env["LISTEN"] = "127.0.0.1"
-        self.host, self.tls = "localhost", ssl.create_default_context(cafile=self.home / "members-ca.pem")
+        self.host, self.tls = "localhost", ssl.create_default_context(cafile=self.home / "ca.pem")
         self.headers = {"Authorization": f"Bearer {self.env['SHOP_TOKEN']}"}
         return watch
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import median_low
 from typing import Any, NamedTuple
 
-from ..._addresses import display_name
+from ..._addresses import display_name, is_loopback
 from ...core.state.problems import describe_peer_error
 
 HEALTHY, DEGRADED, DOWN = "well", "ill", "down"
@@ -342,11 +342,6 @@ def _loopback_warnings(members: Sequence[MemberReport]) -> Iterator[str]:
             "reach it. Restart it with an address that all members can reach, and run `pyraft members move "
             f"{display_name(member['id'])} HOST:PORT`"
         )
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether ``host`` is a loopback name or address."""
-    return host == "localhost" or host.startswith("127.") or host in ("::1", "[::1]")
 
 
 def _token_warnings(local_id: str, responding: Iterable[MemberReport]) -> Iterator[str]:

@@ -27,7 +27,7 @@ from ...errors import (
     WrongStateError,
 )
 from ...raft import RaftInternals
-from ...store import Entry, commands, extensions
+from ...store import Entry, Sessions, commands, extensions
 from ...store.codec import command_error, pack
 from ...store.dispatch import check_request
 from ..gateway.gateway import Gateway
@@ -295,6 +295,14 @@ def _truncated(entry: Entry, max_bytes: int) -> dict[str, Any]:
 
 
 async def _apply(gateway: Gateway, request: Request, name: str) -> Response:
+    # Such a program mounts the App for operators. Its state machine trusts the commands that the program's own
+    # routes have validated, and an exception in it would stop every member.
+    if gateway.store is None and not isinstance(gateway.fsm, Sessions):
+        raise HttpError(
+            501,
+            "this state machine takes commands only through its application's own routes. To accept them from "
+            "clients, wrap it in Sessions",
+        )
     command = await request.body()
     check_request(gateway.fsm, command)
     result = await await_result(gateway.apply(command, request.timeout), request)

@@ -73,7 +73,7 @@ class Frontend:
 
     def _serve(self, raft: Raft, fsm: Sessions) -> None:
         gateway = Gateway(raft, fsm, about=self._about, runtime=self._runtime)
-        app = App(raft, fsm, gateway=gateway)
+        app = App(raft, fsm, gateway=gateway, insecure=True)
         self.loop, self.app = SimLoop(self._runtime), app
         try:
             self.loop.run_until_killed()

@@ -50,6 +50,7 @@ _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPALIVE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 """TCP keepalive settings: idle seconds, seconds between probes, and failed probes before the peer is dead."""
 
+_MAX_RECORD_BYTES = 16_384  # One read returns at most one TLS record (RFC 8446, 5.1).
 _TLS_ALERT_SECONDS = 0.2
 _NO_ROUTE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH, errno.EHOSTUNREACH)
 """The errors for an address that this host cannot use, which say nothing about the peer's process."""
@@ -448,6 +449,7 @@ class TlsConnection(TcpConnection):
         """
         super().__init__(runtime, submit, timeout, sock)
         self._tls_lock = runtime.lock()
+        self._is_within_record = False  # Whether OpenSSL may hold decrypted bytes that did not fit a read.
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(
             self._incoming,
@@ -499,10 +501,14 @@ class TlsConnection(TcpConnection):
     def receive(self, timeout: float, max_bytes: int = RECEIVE_BYTES) -> bytes:
         while True:
             try:
-                with self._tls_lock:
-                    return self._tls.read(max_bytes)
+                # A read that finds nothing costs an exception and a handoff of the GIL.
+                if self._is_within_record or self._incoming.pending or self._incoming.eof:
+                    with self._tls_lock:
+                        data = self._tls.read(min(max_bytes, _MAX_RECORD_BYTES))
+                    self._is_within_record = len(data) == max_bytes
+                    return data
             except ssl.SSLWantReadError:
-                pass
+                self._is_within_record = False
             except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
                 return b""
             data = super().receive(timeout)

@@ -23,6 +23,7 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses
+from tests.support.tokens import write_secret
 
 
 @pytest.fixture(scope="module")
@@ -260,7 +261,19 @@ def test_members_in_the_process_bootstrap_join_and_restart_with_tls_and_a_token(
     assert ctl._server is None and ctl.get_cluster().leader.name == "a"
 
 
-MEMBER = {"data_dir": "data", "listen": "a.invalid:7100", "members": {"a": "a.invalid:7000"}}
+@pytest.mark.parametrize(("scheme", "has_secret"), [("", True), ("http://", True), ("", False)])
+def test_a_member_and_patronictl_use_a_secret_or_plain_text(open_dcs, tmp_path, scheme, has_secret):
+    write_secret(tmp_path)
+    address, listen = free_addresses(2)
+    section = {"data_dir": str(tmp_path / "a"), "listen": scheme + listen, "members": {"a": address}}
+    section |= {"tokens": write_tokens(tmp_path / "tokens", "secret"), "token": "secret", "ttl": 600}
+    section |= {"secret_file": str(tmp_path / "secret")} if has_secret else {"tls": False}
+
+    assert open_dcs("a", **section).attempt_to_acquire_leader()
+    assert open_dcs("other", patronictl=True, **section).get_cluster().leader.name == "a"
+
+
+MEMBER = {"data_dir": "data", "listen": "192.0.2.1:7100", "members": {"a": "127.0.0.1:7000"}}
 
 
 @pytest.mark.parametrize(
@@ -284,6 +297,11 @@ MEMBER = {"data_dir": "data", "listen": "a.invalid:7100", "members": {"a": "a.in
         ({**MEMBER, "tokens": "tokens"}, "tokens needs token"),
         ({**MEMBER, "insecure": "no"}, "insecure must be"),
         (MEMBER, "anyone on the network"),
+        ({**MEMBER, "tls": False}, "`tokens: FILE`"),
+        ({**MEMBER, "address": "192.0.2.1:7000", "insecure": True}, "`secret_file: FILE`.*`tls: false`"),
+        ({**MEMBER, "tls": "false"}, "tls can only be false"),
+        ({**MEMBER, "tls": False, "secret_file": "secret"}, "only one of"),
+        ({"hosts": "192.0.2.1:7100", "token": "secret"}, "plain text"),
     ],
 )
 def test_an_invalid_section_is_rejected(open_dcs, tmp_path, monkeypatch, section, message):

@@ -56,12 +56,20 @@ def test_start_fails_if_no_server_responds():
         ("pyraft://hunter2@{}", "no user name"),
         ("pyraft://:@{}", "token must be"),
         ("pyraft://:hunter2@{}?token=hunter2", "set both"),
+        ("pyraft://:hunter2@192.0.2.1:7100", "add tls=false"),
+        ("pyraft://{}?tls=true", "tls can only be false"),
     ],
 )
 def test_an_invalid_url_is_explained_without_its_token(url, message):
     with pytest.raises(tooz.ToozError, match=message) as raised:
         coordination.get_coordinator(url.format(*free_addresses(1)), b"first")
     assert "hunter2" not in str(raised.value)
+
+
+def test_plain_text_can_be_allowed_for_every_server():
+    url = "pyraft://:hunter2@192.0.2.1:7100,192.0.2.2:7100?tls=false"
+    servers = coordination.get_coordinator(url, b"first")._connection.servers  # It connects only in start().
+    assert servers == ["http://192.0.2.1:7100", "http://192.0.2.2:7100"]
 
 
 def test_tokens_and_certificates_are_accepted(secured, connect):

@@ -23,12 +23,12 @@ from pyraft.cli import serve
 from pyraft.cli.main import make_parser
 from pyraft.store import SqliteFSM, Store, commands
 from pyraft.transport import Tls
-from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.markdown import blocks_of
 from tests.support.ports import free_addresses
 from tests.support.project import PROJECT, environment
 from tests.support.serve_processes import run_cli
+from tests.support.tokens import write_secret
 
 
 def code_of(page):
@@ -114,16 +114,13 @@ def repeating(action):
 @pytest.mark.slow
 def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    make_tls(tmp_path, "members")
+    write_secret(tmp_path)
     write_tokens(tmp_path / "tokens")
-    (tmp_path / "clients").mkdir()
-    make_tls(tmp_path / "clients", "clients")
     named = [f"{id}.example:{port}" for port in (7100, 7000) for id in IDS]
     named += ["n1.example:7106", "n1.example:7006"]
     local = dict(zip(named, free_addresses(8), strict=True))
     servers = ",".join(list(local.values())[:3])
-    local |= {"/var/lib/pyraft": "n1", "/etc/pyraft/tokens": "tokens", "clients-ca.pem": "clients/ca.pem"}
-    local |= {"members-ca.pem": "ca.pem", "n1.pem": "cert.pem", "n1.key": "key.pem"}
+    local |= {"/var/lib/pyraft": "n1", "/etc/pyraft/tokens": "tokens", "/etc/pyraft/secret": "secret"}
     variables = {"PYRAFT_SERVERS": servers, "PYRAFT_CA": "ca.pem", "PYRAFT_TOKEN": TOKEN}
     members = ",".join(f"{id}={id}.example:7000" for id in IDS)
     ttl, running, writes, holds, storage = 3, {}, [], [], Resource()
@@ -136,7 +133,7 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
 
     def start(id, setting=""):
         line = f"pyraft serve {id} --id {id} --clients {id}.example:7100 --members {members} {setting} "
-        line += SERVE[SERVE.index("--ca ") :]
+        line += SERVE[SERVE.index("--secret-file ") :]
         running[id] = spawn(stack, [sys.executable, "-c", WITH_TASK, *words(line)], env=environment())
 
     def stop(process, number=signal.SIGKILL):
@@ -368,6 +365,8 @@ class Pods:
         program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n')
         program.chmod(0o755)
         write_tokens(home / "tokens")
+        write_secret(home)
+        self.ca = str(home / "ca.pem")
 
     def shell(self, pod, script, allow="false"):
         (self.home / pod).mkdir(exist_ok=True)
@@ -377,7 +376,7 @@ class Pods:
             "$POD_NAME.$DOMAIN:7006": local["127.0.0.1:7006"],
         }
         local |= {f"{name}.$DOMAIN:7000": address for name, address in self.members.items()}
-        local |= {"/var/lib/pyraft": str(self.home / pod), "/etc/pyraft/tokens": str(self.home / "tokens")}
+        local |= {"/var/lib/pyraft": str(self.home / pod), "/etc/pyraft": str(self.home)}
         variables = environment(
             ALLOW_NEW_CLUSTER=allow,
             POD_NAME=pod,
@@ -386,6 +385,7 @@ class Pods:
             MEMBERS=",".join(f"{name}={self.members[name]}" for name in self.listed),
             PYRAFT_SERVERS=self.clients[pod],
             PYRAFT_TOKEN=TOKEN,
+            PYRAFT_CA=self.ca,
             PATH=f"{self.home}{os.pathsep}{os.environ['PATH']}",
         )
         return spawn(self.stack, ["sh", "-c", localize(script, local)], env=variables)
@@ -419,7 +419,9 @@ class Pods:
         )
 
     def cli(self, pod, *arguments):
-        return run_cli(arguments, {"PYRAFT_SERVERS": self.clients[pod], "PYRAFT_TOKEN": TOKEN})
+        return run_cli(
+            arguments, {"PYRAFT_SERVERS": self.clients[pod], "PYRAFT_TOKEN": TOKEN, "PYRAFT_CA": self.ca}
+        )
 
     def wait_for(self, pod, *arguments):
         eventually(lambda: self.cli(pod, *arguments)[0] == 0, f"{arguments} succeeds on {pod}", pause=0.2)
@@ -435,7 +437,9 @@ class Pods:
         for pod in self.names:
             self.wait_for(pod, "status", "--strict")
             assert self.cli(pod, "get", "colour") == (0, "red")
-        with Client(self.clients[pod], token=TOKEN, timeout=WAIT_TIMEOUT) as client:
+        with Client(
+            self.clients[pod], tls=Tls.from_files(ca=self.ca), token=TOKEN, timeout=WAIT_TIMEOUT
+        ) as client:
             assert client.lock("job").acquire().result().token > GAP
 
 

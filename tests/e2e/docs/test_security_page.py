@@ -6,6 +6,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -13,15 +14,16 @@ import pytest
 
 from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
+from pyraft.transport import Tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import send_http
+from tests.support.http_clusters import running, send_http
 from tests.support.markdown import blocks_of
 from tests.support.mounted_apps import running_apps
 from tests.support.ports import free_ports
-from tests.support.tokens import line, replace_text
+from tests.support.tokens import RIGHTS, line, replace_text
 
 PAGE = (Path(__file__).parents[3] / "docs/operations/security.md").read_text(encoding="utf-8")
-CREATE, SERVE, CONNECT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+SECRET, CREATE, SERVE, CONNECT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 
 
 def create_certificates():
@@ -90,6 +92,20 @@ def test_cluster_serves_the_cli_and_a_strict_client(monkeypatch, capsys):
             assert secure.recv(12) == b"HTTP/1.1 200"
 
     assert "certificate" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+def test_the_files_of_a_secret_serve_the_cli_and_curl(tmp_path, monkeypatch):
+    subprocess.run(
+        ["sh", "-ec", SECRET.replace("pyraft", shlex.join([sys.executable, "-m", "pyraft"]))], check=True
+    )
+    assert Path("secret").stat().st_mode & 0o077 == 0
+    monkeypatch.setenv("PYRAFT_TOKEN", "secret")
+    monkeypatch.setenv("PYRAFT_CA", "ca.pem")
+    with running(tmp_path, 1, tls=Tls.from_secret(Path("secret").read_text()), rights=RIGHTS) as (server,):
+        assert main(["put", "colour", "red", "--servers", server.clients]) == 0
+        curl = ["curl", "-s", "--noproxy", "*", "--cacert", "ca.pem", "-H", "Authorization: Bearer secret"]
+        assert subprocess.check_output([*curl, f"https://{server.clients}/v1/keys/colour"]) == b"red"
 
 
 def test_the_subclassed_guard_rejects_a_revoked_token(tmp_path, caplog):

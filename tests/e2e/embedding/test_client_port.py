@@ -15,6 +15,7 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import kill_all, starts
 from tests.support.ports import free_addresses
+from tests.support.tokens import SECRET
 
 pytestmark = [pytest.mark.version_dependent, pytest.mark.slow]
 
@@ -70,6 +71,18 @@ def test_port_follows_the_token_file_and_invalid_settings_leave_it_running(start
         with pytest.raises(ConfigError, match=message):
             start(**options)
     assert (status(address, "/metrics", "second"), starts(tmp_path / "n1")) == (200, 1)
+
+
+def test_workers_with_the_same_secret_share_one_member(start, tmp_path):
+    (address,), rights = free_addresses(1), AccessList([("prometheus", "read", sha256("first"))])
+    clients = [start(clients=address, rights=rights, tls=Tls.from_secret(SECRET)) for _ in range(2)]
+
+    assert [client.add("n").result() for client in clients] == [1, 2]
+    with Client(
+        address, tls=Tls(ca=Tls.from_secret(SECRET).ca), token="first", timeout=WAIT_TIMEOUT
+    ) as remote:
+        assert remote.get("n").result() is not None
+    assert starts(tmp_path / "n1") == 1
 
 
 def test_ports_use_tls_while_the_sockets_need_no_credentials(start, tmp_path):

@@ -12,6 +12,7 @@ import pytest
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import ROOT, STATE, Site, kill_all, pid_of, starts, wait_until_gone
 from tests.support.markdown import blocks_of
+from tests.support.tokens import write_secret
 
 pytestmark = [pytest.mark.version_dependent, pytest.mark.slow]
 
@@ -196,7 +197,9 @@ def test_commands_of_the_reference_page_deploy_and_go_back(site):
 @pytest.mark.parametrize("options", ["", ", fsm='state:Counter'"], ids=["store", "fsm"])
 def test_recipe_of_the_reference_page_serves_across_a_killed_member(tmp_path, options):
     site = Site(tmp_path, probe="")
+    write_secret(tmp_path)
     page = (ROOT / "docs" / "reference" / "embed.md").read_text(encoding="utf-8")
+    page = page.replace("/etc/myapp", str(tmp_path))
     hook, source, start, *_ = (
         each.code for each in blocks_of(page.replace("/var/lib/myapp", str(site.directory)), "")
     )
@@ -211,7 +214,9 @@ def test_recipe_of_the_reference_page_serves_across_a_killed_member(tmp_path, op
 
 def test_command_of_the_reference_page_replaces_the_embedded_member(tmp_path):
     site = Site(tmp_path, probe="")
+    write_secret(tmp_path)
     page = (ROOT / "docs" / "reference" / "embed.md").read_text(encoding="utf-8")
+    page = page.replace("/etc/myapp", str(tmp_path))
     hook, source, start, *_, serve = (
         each.code for each in blocks_of(page.replace("/var/lib/myapp", str(site.directory)), "")
     )

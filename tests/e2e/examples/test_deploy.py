@@ -7,10 +7,11 @@ import os
 import re
 import shlex
 import shutil
+import ssl
 import subprocess
 import sys
 from contextlib import closing
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,11 @@ import yaml
 from pyraft.cli.main import make_parser
 from pyraft.cli.serve import parse_members
 from pyraft.server import Server
+from pyraft.transport import Tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
+from tests.support.tokens import SECRET, write_secret
 
 DEPLOY = PROJECT / "examples" / "deploy"
 UNIT = (DEPLOY / "pyraft.service").read_text()
@@ -48,6 +51,7 @@ def program(tmp_path):
 
 @pytest.fixture
 def tokens(tmp_path):
+    write_secret(tmp_path)
     path = tmp_path / "tokens"
     path.write_text(f"me admin {hashlib.sha256(b'secret').hexdigest()}\n")
     return path
@@ -55,7 +59,8 @@ def tokens(tmp_path):
 
 def send(host, port, method, path, body=None):
     """Return the response body, or None if the request fails."""
-    connection = HTTPConnection(host, port, timeout=WAIT_TIMEOUT)
+    context = ssl.create_default_context(cadata=Tls.from_secret(SECRET).ca.decode())
+    connection = HTTPSConnection(host, port, timeout=WAIT_TIMEOUT, context=context)
     try:
         connection.request(method, path, body, {"Authorization": "Bearer secret"})
         response = connection.getresponse()
@@ -117,6 +122,7 @@ def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
         "/var/lib/pyraft": str(tmp_path / "data"),
         "0.0.0.0:7000": f"0.0.0.0:{members}",
         "/etc/pyraft/tokens": str(tokens),
+        "/etc/pyraft/secret": str(tokens.with_name("secret")),
     }
     command = [replacements.get(word, word) for word in expand_exec_start(settings)]
     with subprocess.Popen(command, env=environment(), stderr=subprocess.DEVNULL) as member:
@@ -223,6 +229,9 @@ def test_manifests_are_consistent():
             assert item["spec"]["podSelector"]["matchLabels"] == labels
         else:
             assert item["spec"]["selector"]["matchLabels"] == labels
+    assert {CONTAINER[probe]["httpGet"]["scheme"] for probe in CONTAINER if probe.endswith("Probe")} == {
+        "HTTPS"
+    }
     volumes = {volume["name"] for volume in POD["volumes"]}
     volumes |= {claim["metadata"]["name"] for claim in SET["volumeClaimTemplates"]}
     assert {mount["name"] for mount in CONTAINER["volumeMounts"]} == volumes
@@ -295,7 +304,7 @@ def test_pod_that_may_not_found_a_cluster_stays_alive_and_is_not_ready(program, 
         .replace("0.0.0.0:7000", f"127.0.0.1:{members}")
         .replace("0.0.0.0:7100", f"127.0.0.1:{clients}")
         .replace("/var/lib/pyraft", str(tmp_path))
-        .replace("/etc/pyraft/tokens", str(tokens))
+        .replace("/etc/pyraft", str(tokens.parent))
     )
     variables = pod_environment("pyraft-0") | {
         "ALLOW_NEW_CLUSTER": "false",
@@ -369,7 +378,7 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
             ":7000": f":{members}",
             ":7100": f":{clients}",
             "/var/lib/pyraft": str(tmp_path / pod),
-            "/etc/pyraft/tokens": str(tokens),
+            "/etc/pyraft": str(tokens.parent),
         }
         variables = pod_environment(pod)
         variables["MEMBERS"] = variables["MEMBERS"].split(",")[0]  # a single member starts faster

@@ -21,11 +21,11 @@ from tests.e2e.faults.network import UnavailableError
 from tests.e2e.faults.scenarios import SCENARIOS, Result, Trial
 from tests.support.project import PROJECT, environment
 
-_UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
+UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
 _UNAVAILABLE = 77
 
 
-def _environment() -> dict[str, str]:
+def isolated_environment() -> dict[str, str]:
     """Return an environment without the user's proxies and server settings."""
     given = environment(PATH=f"{os.environ['PATH']}:/usr/sbin:/sbin")
     return {name: value for name, value in given.items() if name.startswith(("PATH", "PYTHON", "LD_"))}
@@ -34,9 +34,9 @@ def _environment() -> dict[str, str]:
 def check_namespaces() -> None:
     """Raise ``UnavailableError`` unless this user can create namespaces."""
     for tool in ("unshare", "nsenter", "mount", "ip"):
-        if not shutil.which(tool, path=_environment()["PATH"]):
+        if not shutil.which(tool, path=isolated_environment()["PATH"]):
             raise UnavailableError(f"{tool} was not found; this needs Linux, util-linux and iproute2")
-    done = subprocess.run([*_UNSHARE, "true"], env=_environment(), capture_output=True, text=True)
+    done = subprocess.run([*UNSHARE, "true"], env=isolated_environment(), capture_output=True, text=True)
     if done.returncode:
         raise UnavailableError(f"cannot create unprivileged namespaces: {done.stderr.strip()}")
 
@@ -52,9 +52,14 @@ def run(scenario: str, subject: str, folder: Path, rounds: int = 1) -> Result:
     if subject == "etcd":
         _provide_etcd(scenario)
     folder.mkdir(exist_ok=True)
-    command = [*_UNSHARE, sys.executable, "-m", __name__, scenario, subject, str(folder), str(rounds)]
+    command = [*UNSHARE, sys.executable, "-m", __name__, scenario, subject, str(folder), str(rounds)]
     with subprocess.Popen(
-        command, cwd=PROJECT, env=_environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        command,
+        cwd=PROJECT,
+        env=isolated_environment(),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     ) as process:
         output = process.stdout.read().strip()
     if process.returncode == _UNAVAILABLE:
@@ -87,10 +92,14 @@ def _exit_with_parent() -> None:
     os._exit(1)
 
 
-def _main(scenario: str, subject: str, folder: str, rounds: str) -> None:
-    # Anywhere else, the scenario would change the machine's own network and mounts.
+def check_isolated() -> None:
+    """Exit unless this process has new namespaces. Anywhere else, it would change the machine's own network."""
     if os.getpid() != 1 or Path("/proc/net/route").read_text().splitlines()[1:]:
         sys.exit("not in new namespaces; run make faults instead")
+
+
+def _main(scenario: str, subject: str, folder: str, rounds: str) -> None:
+    check_isolated()
     threading.excepthook = lambda failure: _exit(1, "".join(traceback.format_exception(failure.exc_value)))
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:

@@ -67,7 +67,9 @@ def run_library(path: str, id: str, clients: str, members: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     bootstrap = dict(pair.split("=") for pair in members.split(","))
     host, port = clients.split(":")
-    with Raft.open(path, id=id, address=bootstrap[id], fsm=KvFsm(), bootstrap=bootstrap) as Handler.raft:
+    with Raft.open(
+        path, id=id, address=bootstrap[id], fsm=KvFsm(), bootstrap=bootstrap, tls=False
+    ) as Handler.raft:
         ThreadingHTTPServer.request_queue_size = 128
         Thread(target=ThreadingHTTPServer((host, int(port)), Handler).serve_forever, daemon=True).start()
         with suppress(SystemExit):

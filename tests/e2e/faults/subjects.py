@@ -37,8 +37,8 @@ class Member(Process):
         return [*inside(self.id), *self.program()]
 
     def program(self) -> list[str]:
-        options = ["--id", self.id, "--clients", self.clients, "--members", self.members, "--insecure"]
-        return [*_PROGRAM, "serve", str(DATA / self.id), *options]
+        options = ["--id", self.id, "--clients", self.clients, "--members", self.members]
+        return [*_PROGRAM, "serve", str(DATA / self.id), *options, "--insecure", "--no-tls"]
 
     def put(self, key: str, value: bytes) -> None:
         self.request("PUT", f"/v1/keys/{key}", value)

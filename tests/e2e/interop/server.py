@@ -36,7 +36,7 @@ from pyraft import (
 from pyraft.runtime.limits import Limits
 from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import SnapshotMeta
-from pyraft.transport import GrpcTransport, TcpTransport, Transport
+from pyraft.transport import GrpcTransport, TcpTransport, Tls, Transport
 
 TIMEOUT = 20.0
 """Seconds that an operation may wait to be enqueued. The tests apply their own overall timeouts."""
@@ -227,11 +227,12 @@ def handle_request(
 def open_server(settings: dict[str, Any], chain: Chain) -> Raft:
     """Open a server with settings in the format of go/server/server.go."""
     timeout = settings["timeout"]
+    tls = Tls.from_secret(settings["secret"]) if "secret" in settings else None
     transport: Transport
     if settings["transport"] == "tcp":
-        transport = TcpTransport(settings["bind"], settings["advertise"], timeout=5.0)
+        transport = TcpTransport(settings["bind"], settings["advertise"], tls, timeout=5.0)
     else:
-        transport = GrpcTransport(settings["bind"], settings["advertise"])
+        transport = GrpcTransport(settings["bind"], settings["advertise"], tls)
     return Raft.open(
         settings["path"],
         id=settings["id"],

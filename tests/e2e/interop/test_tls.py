@@ -1,6 +1,7 @@
-"""Tests for RPCs over TLS between TcpTransport and Go's NetworkTransport."""
+"""Tests for TLS between Python and Go servers."""
 
 import io
+import os
 import subprocess
 from contextlib import closing, contextmanager
 
@@ -8,12 +9,13 @@ import pytest
 
 from pyraft.configuration import Server
 from pyraft.errors import TransportError
-from pyraft.transport import TcpTransport
-from tests.e2e.interop.markers import built_or_skip
+from pyraft.transport import TcpTransport, Tls
+from tests.e2e.interop.clusters import Cluster
+from tests.e2e.interop.markers import MARKS, TRANSPORTS, built_or_skip
 from tests.support.certificates import make_tls
 from tests.support.rpcs import GRANTED, VOTE, Answering, append, snapshot
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = MARKS
 
 
 @pytest.fixture(scope="module")
@@ -64,3 +66,14 @@ def test_go_and_python_call_each_other_over_tls(go_program, authority, tmp_path)
             assert reported.startswith("refused")
             with pytest.raises(TransportError):
                 transport.call(go, VOTE, 30)
+
+
+@TRANSPORTS
+def test_a_go_member_follows_and_leads_in_a_cluster_with_a_secret(go_server, tmp_path, transport):
+    tls = Tls.from_secret(secret := os.urandom(32).hex())
+    values = {name: getattr(tls, name).decode() for name in ("certificate", "private_key", "ca")}
+    with Cluster(tmp_path, ("py", "go"), transport, go_server, secret=secret, tls=values) as cluster:
+        cluster.settle()
+        cluster.lead(cluster.of("go"))
+        cluster.write(3)
+        assert cluster.converge()["count"] >= 4

@@ -296,7 +296,7 @@ def test_recovery_rejects_configuration_in_which_server_is_not_a_voter(tmp_path,
 
 
 def test_tcp_transport_without_host_accepts_ipv4_and_ipv6():
-    with closing(TcpTransport(":0", advertise="localhost:0")) as transport:
+    with closing(TcpTransport(":0", advertise="localhost:0", tls=False)) as transport:
         port = int(transport.local_address.rpartition(":")[2])
         hosts = ["127.0.0.1"]
         with suppress(OSError), socket.socket(socket.AF_INET6) as probe:

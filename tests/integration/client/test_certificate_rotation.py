@@ -96,13 +96,12 @@ def test_member_port_is_suspected_before_the_certificate(cert_dirs, capsys):
         assert "not its member port" in capsys.readouterr().err.partition("certificate")[0]
 
 
-def test_cli_reads_certificates_in_windows_encodings(cert_dirs):
+def test_cli_reads_certificates_with_a_byte_order_mark(cert_dirs):
     home, _ = cert_dirs
-    for encoding in ("utf-8-sig", "utf-16"):
-        for file in FILES:
-            text = (home / "first" / file).read_text().replace("\n", "\r\n")
-            (home / "live" / file).write_bytes(text.encode(encoding))
-        assert len(command_context(home / "live").get_ca_certs()) == 1
+    for file in FILES:
+        text = (home / "first" / file).read_text().replace("\n", "\r\n")
+        (home / "live" / file).write_bytes(text.encode("utf-8-sig"))
+    assert len(command_context(home / "live").get_ca_certs()) == 1
 
 
 def command_context(home, **other):
@@ -117,8 +116,8 @@ def test_cli_error_names_the_unusable_certificate_file(cert_dirs):
     first, second = home / "first", home / "second"
     (home / "note").write_text("not PEM")
     for other, message in (
-        ({"ca": home / "none"}, "failed to read --ca '.*none': No such file"),
-        ({"certificate": home / "note"}, "--certificate '.*note' is not a PEM file"),
+        ({"ca": home / "none"}, "--ca: cannot read .*none: No such file"),
+        ({"certificate": home / "note"}, "--certificate: .*note is not PEM"),
         ({"ca": first / "key.pem"}, "--ca '.*key.pem' contains no certificate"),
         ({"key": None}, "no private key in '.*cert.pem'; specify the key file with --key"),
         ({"key": second / "key.pem"}, "do not match"),

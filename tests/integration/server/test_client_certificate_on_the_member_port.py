@@ -14,7 +14,7 @@ from pyraft import Client, ConfigError, RaftError
 from pyraft.messages import AppendEntriesRequest, AskRequest, RpcHeader
 from pyraft.server import AccessList, Server, reload
 from pyraft.server.gateway.proposals import VERSION
-from pyraft.server.trust import MemberPortFilter, exposure
+from pyraft.server.trust import MemberPortFilter
 from pyraft.store.codec import pack
 from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import tls as certificates
@@ -256,8 +256,3 @@ def test_serve_takes_a_client_ca(tmp_path, members, clients):
                 connection.unary_unary("/any/call").future(b"", WAIT_TIMEOUT).code()
                 is grpc.StatusCode.UNAVAILABLE
             )
-
-
-def test_tokens_without_tls_are_reported_not_to_protect_the_member_port():
-    assert "has no authentication" in exposure(None, READER, "10.0.0.1:7000")
-    assert exposure(None, READER, "127.0.0.1:7000") is None

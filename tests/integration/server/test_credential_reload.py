@@ -63,7 +63,9 @@ def file(tmp_path):
 
 
 @pytest.mark.parametrize("serving", [in_server, in_app, in_app_with_gateway])
-def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, file, caplog, serving):
+def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones_for_a_moment(
+    tmp_path, file, caplog, serving, monkeypatch
+):
     file.write_text(line("ann", "admin") + line("bob"))
     with serving(tmp_path, AccessList.load(file)) as (server,):
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 200, 401]
@@ -82,17 +84,21 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, fi
                 received += watch.recv(1 << 16)
             assert b"secret" not in received
 
+        monkeypatch.setattr("pyraft.server.http.auth.PATIENT_POLLS", 10_000)
         replace_text(file, "ann may read\n")
-        eventually(lambda: "the previous tokens remain in effect" in caplog.text, "the error is logged")
+        eventually(lambda: "will be revoked in a few seconds" in caplog.text, "the error is logged")
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 401, 200]
-        (message,) = [one for one in caplog.records if "the previous tokens remain in effect" in one.message]
+        (message,) = [one for one in caplog.records if "will be revoked in a few seconds" in one.message]
         assert message.levelno == logging.WARNING
         answer = send_http(server, "GET", "/v1/status", Authorization="Bearer ann").json
         assert "line 1: the second field (the rights) must be" in answer["wrong"][0]
 
 
 @pytest.mark.parametrize("serving", [in_server, in_app])
-def test_members_that_share_a_list_each_report_a_missing_file_until_it_returns(tmp_path, file, serving):
+def test_members_that_share_a_list_each_report_a_missing_file_until_it_returns(
+    tmp_path, file, serving, monkeypatch
+):
+    monkeypatch.setattr("pyraft.server.http.auth.PATIENT_POLLS", 10_000)  # The status needs a token.
     before = reload_threads()
     with serving(tmp_path, AccessList.load(file), 2) as servers:
         assert len(reload_threads() - before) == 2
@@ -107,9 +113,15 @@ def test_apps_on_one_gateway_have_one_thread_for_each_list_with_a_file(tmp_path,
     before, rights = reload_threads(), AccessList.load(file)
     with in_app(tmp_path, AccessList([line("ann").split()])) as (member,):
         for each in (rights, rights, None):
-            App(member.raft, member.fsm, guard=Authorizer(rights=each), gateway=member.app.gateway)
+            App(
+                member.raft,
+                member.fsm,
+                guard=Authorizer(rights=each),
+                gateway=member.app.gateway,
+                insecure=True,
+            )
         assert len(reload_threads() - before) == 1
-        file.unlink()
+        replace_text(file, line("ann") + "a slip\n")
         assert len(eventually(lambda: token_problems(member))) == 1
 
 

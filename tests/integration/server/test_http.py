@@ -299,7 +299,7 @@ def test_upgrade_request_is_parsed_like_any_other(server, length, body):
 @pytest.mark.parametrize("length", ["Content-Length: 4", "Transfer-Encoding: chunked"])
 def test_empty_value_is_not_stored_when_the_asgi_server_drops_the_body(server, length):
     """uvicorn with httptools drops the body of a request that offers a protocol upgrade."""
-    app = App(server.raft, server.fsm, gateway=server._app.gateway)
+    app = App(server.raft, server.fsm, gateway=server._app.gateway, insecure=True)
     config = uvicorn.Config(app, http="httptools", ws="none", lifespan="off", log_config=None)
     web = uvicorn.Server(config)
     with socket.create_server(("127.0.0.1", 0)) as listening:

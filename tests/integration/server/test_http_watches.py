@@ -194,7 +194,7 @@ def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
             task.cancel()
         await asyncio.wait(tasks)
 
-    app = App(server.raft, server.fsm, gateway=server._app.gateway)
+    app = App(server.raft, server.fsm, gateway=server._app.gateway, insecure=True)
     asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT))
     assert received == ["0"] * 20 + ["1"] * 20
     assert copies.count("whole/") == 2
@@ -217,7 +217,7 @@ def test_full_snapshot_is_read_as_it_is_sent_and_lets_other_tasks_run(server, mo
         await done.wait()
         return {"type": "http.disconnect"}
 
-    app = App(server.raft, server.fsm, gateway=server._app.gateway)
+    app = App(server.raft, server.fsm, gateway=server._app.gateway, insecure=True)
     scope = {"type": "http", "method": "GET", "path": "/v1/watch", "query_string": b"prefix=lazy/"}
     asyncio.run(asyncio.wait_for(app(scope | {"headers": []}, receive, send), WAIT_TIMEOUT))
     assert "".join(steps) == "kkkEkk-Ekk-Ek-E-"  # k: a key is read; E: an event is sent; -: others run
@@ -260,7 +260,7 @@ def test_ending_a_stream_does_not_cancel_the_enclosing_task(server, hangs_up):
                 await asyncio.to_thread(send_http, server, "DELETE", f"/v1/sessions/{session}")
 
     async def main():
-        app = App(server.raft, server.fsm, gateway=server._app.gateway)
+        app = App(server.raft, server.fsm, gateway=server._app.gateway, insecure=True)
         await app(
             {"type": "http", "method": "GET", "path": f"/v1/sessions/{session}/news", "headers": []},
             receive,

@@ -329,7 +329,7 @@ def test_non_loopback_client_port_requires_authentication(tmp_path):
     [
         ({"insecure": "false"}, "must be True or False"),
         ({"rights": "tokens"}, r"use AccessList\.load"),
-        ({"tls": "cert.pem"}, r"use Tls\.from_files"),
+        ({"tls": "cert.pem"}, r"use Tls\.from_secret"),
         ({"hosts": 7100}, "list of host names"),
         ({"hosts": [None]}, "list of host names"),
     ],
@@ -349,7 +349,11 @@ def test_hosts_may_be_a_single_string_and_include_ports(hosts):
 
 def test_advertised_host_name_is_an_allowed_host(tmp_path):
     (port,) = free_ports(1)
-    places = {"address": f"127.0.0.1:{port}", "advertise": f"db1.example:{port}", "clients": "0.0.0.0:0"}
+    places = {
+        "address": f"127.0.0.1:{port}",
+        "advertise": f"db1.example:{port}",
+        "clients": "http://0.0.0.0:0",
+    }
     with Server(tmp_path, id="n1", rights=rights(("ann", "read")), **places) as server:
         me = send_http(server, "GET", "/v1/status?alone", Authorization="Bearer ann").json["clients"]
         assert me.startswith("db1.example:")
@@ -410,9 +414,8 @@ def test_token_file_is_parsed_or_rejected_with_a_reason(tmp_path):
     file.write_text(f"# who may what\nann read,write {digest.upper()}  # the job\n\n")
     assert AccessList.load(file).level_of("secret") == 1
     assert AccessList.load(file).level_of("Secret") is None
-    for encoding in ("utf-8-sig", "utf-16"):  # encodings that Windows editors use
-        file.write_text(f"ann write {digest}\r\n", encoding=encoding)
-        assert AccessList.load(file).mark == AccessList([("ann", "write", digest)]).mark
+    file.write_text(f"ann write {digest}\r\n", encoding="utf-8-sig")
+    assert AccessList.load(file).mark == AccessList([("ann", "write", digest)]).mark
     for text, why in {
         "": "no client could authenticate",
         "ann read": "line 1",

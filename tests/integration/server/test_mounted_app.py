@@ -148,7 +148,7 @@ def alone(tmp_path):
 def test_a_path_works_with_https(alone, cli, tmp_path):
     make_tls(tmp_path, "ca")
     files = {"ssl_certfile": tmp_path / "cert.pem", "ssl_keyfile": tmp_path / "key.pem"}
-    with closing(App(*alone)) as app, mounted(app, "/store", **files) as port:
+    with closing(App(*alone, insecure=True)) as app, mounted(app, "/store", **files) as port:
         assert "n1" in cli(f"https://127.0.0.1:{port}/store", "status", "--ca", tmp_path / "ca.pem")
 
 
@@ -157,7 +157,10 @@ def test_a_path_works_with_ipv6(alone, cli):
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("needs IPv6")
-    with closing(App(*alone, guard=Authorizer([]))) as app, mounted(app, "/store", "::1") as port:
+    with (
+        closing(App(*alone, guard=Authorizer([]), insecure=True)) as app,
+        mounted(app, "/store", "::1") as port,
+    ):
         assert "n1" in cli(f"http://[::1]:{port}/store", "status")
 
 
@@ -165,11 +168,11 @@ def test_an_app_warns_only_if_it_replaces_the_handler_of_the_application(alone, 
     raft, fsm = alone
     raft.answer_with(bytes.upper)
     raft.answer_with(None)
-    with closing(App(raft, fsm)) as first, closing(App(raft, fsm)):
+    with closing(App(raft, fsm, insecure=True)) as first, closing(App(raft, fsm, insecure=True)):
         raft.answer_with(bytes.upper)
-        App(raft, fsm, gateway=first.gateway)
-    App(raft, fsm).close()
+        App(raft, fsm, gateway=first.gateway, insecure=True)
+    App(raft, fsm, insecure=True).close()
     assert "answer_with" not in caplog.text
     raft.answer_with(bytes.upper)
-    App(raft, fsm).close()
+    App(raft, fsm, insecure=True).close()
     assert caplog.text.count("replaced the handler bytes.upper") == 1

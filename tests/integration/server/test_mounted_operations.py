@@ -37,7 +37,7 @@ def members(home):
 
     def new_app(raft, fsm):
         if raft.config.local_id == "n3":
-            return App(raft, fsm)
+            return App(raft, fsm, insecure=True)
         file = home / f"{raft.config.local_id}.tokens"
         file.write_text(TOKENS)
         return App(raft, fsm, guard=Authorizer(["db1.example"], AccessList.load(file)))
@@ -109,8 +109,8 @@ def test_different_token_files_are_reported_but_stop_neither_clients_nor_a_rollo
 
 
 def test_the_invalid_token_file_of_another_member_fails_the_strict_status(members, home, cli):
-    replace_text(home / "n2.tokens", "")
-    eventually(lambda: "the previous tokens remain in effect" in cli(members[0], "status")[1])
+    replace_text(home / "n2.tokens", TOKENS + "a slip\n")
+    eventually(lambda: "only the valid lines of the token file" in cli(members[0], "status")[1])
     assert cli(members[0], "status", "--strict")[0] == 1
     replace_text(home / "n2.tokens", TOKENS)
     eventually(lambda: cli(members[0], "status", "--strict")[0] == 0)
@@ -137,7 +137,7 @@ def test_queues_and_locks_appear_in_the_cli_the_metrics_and_the_dashboard(member
 @pytest.mark.parametrize(("holds", "warning"), [(False, "is due"), (True, "is held")])
 def test_the_status_warns_of_a_migration(tmp_path, cli, holds, warning):
     def new_app(raft, fsm):
-        return App(raft, fsm, gateway=Gateway(raft, fsm, hold_migrations=holds))
+        return App(raft, fsm, gateway=Gateway(raft, fsm, hold_migrations=holds), insecure=True)
 
     with (
         running_apps(tmp_path, 1, new_app, Cents) as (member,),

@@ -43,7 +43,7 @@ def call_app(server, method, path, headers=(), /, **scope):
     async def send(message):
         sent.append(message)
 
-    app = App(server.raft, server.fsm, gateway=server._app.gateway)
+    app = App(server.raft, server.fsm, gateway=server._app.gateway, insecure=True)
     asyncio.run(
         app({"type": "http", "method": method, "path": path, "headers": headers, **scope}, receive, send)
     )

@@ -46,7 +46,7 @@ def modes_of_secrets(directory):
 
 
 @pytest.mark.parametrize("fsm", [Ledger, Notes])
-def test_every_file_with_a_command_is_private(tmp_path, fsm):
+def test_every_file_is_private(tmp_path, fsm):
     for name in "data/snapshots", *["data/state"] * (fsm is Notes):
         (tmp_path / name).mkdir(parents=True)
     with start(tmp_path / "data", fsm()) as raft:
@@ -56,6 +56,7 @@ def test_every_file_with_a_command_is_private(tmp_path, fsm):
     with start(tmp_path / "data", fsm()) as raft:
         raft.restore(tmp_path / "backup").result(WAIT_TIMEOUT)
     assert modes_of_secrets(tmp_path) == {0o600}
+    assert {path.stat().st_mode & 0o077 for path in (tmp_path / "data").rglob("*") if path.is_file()} == {0}
 
 
 def test_restored_database_keeps_the_mode_that_the_operator_has_chosen(tmp_path):

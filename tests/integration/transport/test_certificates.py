@@ -155,13 +155,36 @@ def test_server_warns_at_startup_about_a_certificate_that_expires_soon(tmp_path,
         assert str(tls.files[0]) in raft.status().problems[0]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_certificates_in_windows_encodings_are_accepted(tmp_path, encoding):
+def test_certificates_with_a_byte_order_mark_and_indentation_are_accepted(tmp_path):
     tls = in_folder(tmp_path, "a")
     for file in tls.files:
-        file.write_text(file.read_text().replace("\n", "\r\n"), encoding=encoding)
+        file.write_text(file.read_text().replace("\n", "\r\n    "), encoding="utf-8-sig")
     for transport in (GrpcTransport, TcpTransport):
         transport("127.0.0.1:0", tls=Tls.from_files(*tls.files)).close()
+
+
+@pytest.mark.parametrize("faulty", range(3))
+def test_a_tls_error_names_the_faulty_file_and_its_cause(tmp_path, faulty):
+    files = in_folder(tmp_path, "a").files
+    file, text = files[faulty], files[faulty].read_text()
+    lines = text.splitlines(keepends=True)
+    mistakes = {
+        text.encode("utf-16"): "UTF-16",
+        b"a note": "not PEM",
+        "".join([lines[0], *lines[2:]]).encode(): "cannot be parsed|no usable certificate",
+        files[faulty != 1].read_bytes(): "no '-----BEGIN PRIVATE KEY-----' line|no usable certificate",
+    }
+    for content, cause in mistakes.items():
+        file.write_bytes(content)
+        with pytest.raises(ConfigError, match=cause) as raised:
+            TcpTransport("127.0.0.1:0", tls=Tls.from_files(*files))
+        assert [each for each in files if str(each) in str(raised.value)] == [file]
+
+
+def test_a_key_of_another_certificate_has_its_own_error(tmp_path):
+    (certificate, _, ca), key = in_folder(tmp_path, "a").files, in_folder(tmp_path, "b").files[1]
+    with pytest.raises(ConfigError, match=f"{key} and the certificate in {certificate} do not match"):
+        GrpcTransport("127.0.0.1:0", tls=Tls.from_files(certificate, key, ca))
 
 
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])

@@ -178,7 +178,7 @@ def loopback_hosts():
 
 @pytest.mark.parametrize("bind", [":0", "0.0.0.0:0", "[::]:0"])
 def test_a_wildcard_accepts_both_protocols_on_both_ip_versions(serving, bind):
-    assert_both_protocols_reach(serving, serving(DualTransport, None, bind, "127.0.0.1:0"), loopback_hosts())
+    assert_both_protocols_reach(serving, serving(DualTransport, False, bind, "127.0.0.1:0"), loopback_hosts())
 
 
 def test_a_name_is_bound_on_all_of_its_addresses_until_the_transport_closes(serving, monkeypatch):

@@ -31,7 +31,7 @@ def test_an_unspecified_address_is_not_advertised(kind, bind):
         kind(bind)
     with pytest.raises(ConfigError, match="wildcard address that peers cannot connect to"):
         kind("127.0.0.1:0", advertise=bind)
-    with closing(kind("0.0.0.0:0", advertise="127.0.0.1:0")) as transport:
+    with closing(kind("0.0.0.0:0", advertise="127.0.0.1:0", tls=False)) as transport:
         host, _, port = transport.local_address.rpartition(":")
         assert host == "127.0.0.1"
         assert int(port) > 0

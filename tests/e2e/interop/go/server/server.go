@@ -1,6 +1,7 @@
 package main
 
 import (
+	"crypto/tls"
 	"fmt"
 	"net"
 	"os"
@@ -15,6 +16,8 @@ import (
 	wal "github.com/hashicorp/raft-wal"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 )
 
 // settings configures one server. Durations are in seconds.
@@ -37,6 +40,8 @@ type settings struct {
 	Protocol          int     `json:"protocol"`
 	CachedLogs        int     `json:"cached_logs"` // capacity of raft.LogCache; 0 disables the cache
 	NewTimes          bool    `json:"new_times"`   // use the time format of newer go-msgpack versions
+
+	TLS *pemValues `json:"tls"` // nil for plain text
 }
 
 type server struct {
@@ -118,10 +123,19 @@ func openTransport(s settings, logger hclog.Logger) (raft.Transport, error) {
 		if !s.Pipeline {
 			inFlight = 1
 		}
-		return raft.NewTCPTransportWithConfig(s.Bind, advertise, &raft.NetworkTransportConfig{
+		config := &raft.NetworkTransportConfig{
 			Logger: logger, MaxPool: 3, MaxRPCsInFlight: inFlight, Timeout: 5 * time.Second,
 			MsgpackUseNewTimeFormat: s.NewTimes,
-		})
+		}
+		if s.TLS == nil {
+			return raft.NewTCPTransportWithConfig(s.Bind, advertise, config)
+		}
+		listener, err := tls.Listen("tcp", s.Bind, s.TLS.config())
+		if err != nil {
+			return nil, err
+		}
+		config.Stream = tlsLayer{listener, advertise, s.TLS.config()}
+		return raft.NewNetworkTransportWithConfig(config), nil
 	case "grpc":
 		return openGrpc(s)
 	}
@@ -136,11 +150,15 @@ func openGrpc(s settings) (raft.Transport, error) {
 	// Keep gRPC's default message limit of 4 MiB, but shorten its reconnect backoff, which by
 	// default grows to two minutes.
 	again := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond}
+	security := insecure.NewCredentials()
+	if s.TLS != nil {
+		security = credentials.NewTLS(s.TLS.config())
+	}
 	manager := transport.New(raft.ServerAddress(s.Advertise), []grpc.DialOption{
-		grpc.WithInsecure(),
+		grpc.WithTransportCredentials(security),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: again, MinConnectTimeout: 2 * time.Second}),
 	}, transport.WithHeartbeatTimeout(seconds(s.Timeout)))
-	serving := grpc.NewServer()
+	serving := grpc.NewServer(grpc.Creds(security))
 	manager.Register(serving)
 	go serving.Serve(listener)
 	return manager.Transport(), nil

@@ -1,0 +1,80 @@
+"""Decide how a server's client port is protected, and refuse one that the network could use or overhear."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from .._addresses import listens_on_loopback, split_address, unix_path
+from ..errors import ConfigError
+from ..transport.tls import Tls, checked_tls, secrets_of
+from .http.auth import AccessList, check_insecure
+
+PLAIN_SCHEME = "http://"
+
+
+class ClientPort(NamedTuple):
+    """Where and how a server listens for clients.
+
+    Attributes:
+        address: The argument ``clients`` without its scheme.
+        socket_path: The path of a Unix socket, or None for a TCP port.
+        uses_tls: Whether clients connect with TLS.
+    """
+
+    address: str
+    socket_path: str | None
+    uses_tls: bool
+
+
+def checked_client_port(
+    clients: str, tls: Tls | Literal[False] | None, rights: AccessList | None, insecure: bool
+) -> ClientPort:
+    """Return the client port that these arguments of ``Server`` describe.
+
+    Raises:
+        ConfigError: If an argument is invalid, no client could use the port, or it would be unprotected.
+        TransportError: If the host cannot be resolved.
+    """
+    settings = checked_tls(tls)
+    if rights is not None and not isinstance(rights, AccessList):
+        raise ConfigError(
+            f"rights must be a pyraft.server.AccessList, got {type(rights).__name__}: use AccessList.load"
+        )
+    check_insecure(insecure)
+    is_plain = str(clients).startswith(PLAIN_SCHEME)
+    address = clients.removeprefix(PLAIN_SCHEME) if is_plain else clients
+    socket_path = unix_path(clients, "clients")
+    if socket_path is None:
+        split_address(address, "clients")
+    needs_certificates = getattr(rights, "needs_certificates", False)  # A subclass need not have entries.
+    if settings is not None and not is_plain and socket_path is None:
+        if secrets_of(settings) and (rights is None or needs_certificates):
+            raise ConfigError(
+                "the secret is only for members, so clients need tokens: pass rights= with at least one. For "
+                f"a client port without TLS, on loopback or behind a proxy, pass clients={PLAIN_SCHEME + address!r}"
+            )
+        return ClientPort(address, None, uses_tls=True)
+    if needs_certificates:
+        raise ConfigError(
+            "the access list contains only certificates, which clients cannot present without TLS: pass "
+            "tls= or add tokens"
+        )
+    if socket_path is None and not insecure:
+        _check_plain_port(address, rights, allows_plain_text=is_plain or tls is False)
+    return ClientPort(address, socket_path, uses_tls=False)
+
+
+def _check_plain_port(address: str, rights: AccessList | None, allows_plain_text: bool) -> None:
+    if (rights is not None and allows_plain_text) or listens_on_loopback(address, "clients"):
+        return
+    if rights is None:
+        raise ConfigError(
+            f"clients={address!r} would let anyone on the network read and change all data. Require tokens "
+            "(rights=), or listen on a loopback address. If a proxy or firewall restricts access, pass "
+            "insecure=True"
+        )
+    raise ConfigError(
+        f"clients={address!r} has no TLS, so anyone on the network could read the tokens and the data. Start "
+        "every member with tls=Tls.from_secret(secret). If a proxy adds TLS, or the network is private, pass "
+        f"clients={PLAIN_SCHEME + address!r}"
+    )

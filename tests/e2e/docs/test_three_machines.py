@@ -1,0 +1,57 @@
+"""Follow the page that takes the quickstart to three machines."""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.faults.network import HOSTS, inside
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.machines import with_machines
+from tests.support.markdown import blocks_of
+from tests.support.project import PROJECT
+
+PAGE = (PROJECT / "docs/how-to/run-on-three-machines.md").read_text(encoding="utf-8")
+
+
+def follow(home):
+    home = Path(home)
+    create, start, init = re.findall(r"(?m)^\d\. .*?[Rr]un `(.*?)`", PAGE)
+    (block,) = blocks_of(PAGE, "run-on-three-machines.md")
+    program = (PROJECT / "examples/quickstart.py").read_text().partition("\nmembers =")[0] + block.code
+    for number, host in enumerate(HOSTS.values(), 1):
+        program = program.replace(f"10.0.0.{number}", host)
+    (files := home / "files").mkdir()
+    (files / "counter.py").write_text(program)
+    subprocess.run(["sh", "-ec", create], cwd=files, check=True)
+
+    def run(machine, command):
+        words = shlex.split(re.sub("^pyraft", "python -m pyraft", command))[1:]
+        command = [*inside(machine), sys.executable, *words]
+        variables = os.environ | {"PYTHONUNBUFFERED": "1"}
+        return subprocess.Popen(command, cwd=home / machine, env=variables, stdout=subprocess.PIPE, text=True)
+
+    members = []
+    for number, machine in enumerate(HOSTS, 1):
+        shutil.copytree(files, home / machine)
+        members.append(run(machine, start.replace("n1", f"n{number}")))
+    eventually(lambda: all((home / machine / "data/snapshots").exists() for machine in HOSTS), pause=0.1)
+    assert run(next(iter(HOSTS)), init).wait(WAIT_TIMEOUT) == 0
+
+    assert {member.stdout.readline() for member in members} == {
+        f"counter: {total}\n" for total in (5, 10, 15)
+    }
+    for member in members:
+        member.terminate()
+    assert [member.wait(WAIT_TIMEOUT) for member in members] == [0, 0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+def test_the_members_count_to_fifteen(tmp_path):
+    with_machines(follow, tmp_path)

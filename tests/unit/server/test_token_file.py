@@ -1,0 +1,110 @@
+"""No state of the token file keeps a token that the file does not have, or gives anyone more than before."""
+
+import pytest
+
+from pyraft import ConfigError
+from pyraft.server import AccessList
+from pyraft.server.trust import MemberPortFilter
+from pyraft.transport import Tls
+from tests.support.tokens import SECRET, line, replace_text
+
+ANN, EVE = line("ann"), line("eve", "admin")
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "tokens").write_text(ANN + EVE + "reader read certificate\n")
+    return tmp_path / "tokens"
+
+
+def poll(rights, times=1):
+    """Poll as a server does once per second, and return the errors and the names whose tokens work."""
+    errors = []
+    for _ in range(times):
+        try:
+            rights.renew()
+        except ConfigError as error:
+            errors.append(str(error))
+    return errors, [name for name in ("ann", "eve") if rights.level_of(name) is not None]
+
+
+@pytest.mark.parametrize(
+    ("slip", "cause"),
+    [
+        (b"new eve admin " + 64 * b"0", "line 1: expected three"),
+        ("# gelöscht".encode("cp1252"), "not UTF-8"),
+        *((mark + EVE.encode(), "line 1: .* Only # starts a comment") for mark in (b";", b"//", b"--", b"%")),
+    ],
+)
+def test_an_invalid_line_keeps_no_token_and_locks_nobody_else_out(file, slip, cause):
+    rights = AccessList.load(file)
+    file.write_bytes(slip + b"\n" + ANN.encode())
+
+    (error,), names = poll(rights, 2)
+
+    assert names == ["ann"] and error.startswith("only the valid lines")
+    assert poll(rights, 20) == ([], ["ann"])
+    with pytest.raises(ConfigError, match=cause):
+        AccessList.load(file)
+
+
+@pytest.mark.parametrize("content", [None, b"", b"#" + EVE.encode(), ANN.encode("utf-16")])
+def test_a_file_without_entries_revokes_every_token_after_a_delay(file, content):
+    rights = AccessList.load(file)
+    for _ in range(2):
+        file.unlink() if content is None else file.write_bytes(content)
+        (warning,), names = poll(rights, 6)
+        assert names == ["ann", "eve"] and "will be revoked" in warning and str(file) in warning
+        (error,), names = poll(rights)
+        assert names == [] and "every token is revoked" in error
+        assert poll(rights, 20) == ([], [])
+        replace_text(file, ANN + EVE)
+        assert poll(rights, 2) == ([], ["ann", "eve"])
+
+
+@pytest.mark.parametrize(("text", "remaining"), [(ANN, ["ann"]), ("", [])])
+def test_a_file_that_never_stops_changing_revokes_too(file, text, remaining):
+    rights = AccessList.load(file)
+    for size in range(7):
+        replace_text(file, text + "#" * size)
+        _, names = poll(rights)
+    assert names == remaining
+
+
+def test_a_subclass_with_its_own_storage_is_revoked_too(file):
+    class Own(AccessList):
+        def __init__(self, tokens):
+            self.names = {name for name, _, _ in tokens}
+
+        def level_of(self, token):
+            return 0 if token in self.names else None
+
+    rights = Own.load(file)
+    file.unlink()
+    assert poll(rights, 7)[1] == []
+
+
+def test_joined_files_and_usual_names_load_and_a_comment_ends_only_with_its_line(file):
+    names = ["operator", "*.example", "spiffe://a/b", "größe", "10.0.0.1", "_job", "@team"]
+    text = "".join(f"\ufeff{name} write certificate\r\n" for name in names) + f"# was:\u2028{EVE}"
+    file.write_text(text, encoding="utf-8", newline="")
+
+    rights = AccessList.load(file)
+
+    assert {rights.level_of_names([name]) for name in names} == {1}
+    assert rights.level_of("eve") is None
+
+
+@pytest.mark.parametrize("damaged", ["", ANN + "reader raed certificate\n"])
+def test_a_damaged_file_lifts_no_restriction_on_the_member_port(file, damaged):
+    rights = AccessList.load(file)
+    rejects = MemberPortFilter(rights, Tls.from_secret(SECRET), list)
+    replace_text(file, damaged)
+    poll(rights, 10)
+    assert rights.level_of_names(["reader"]) is None
+    assert rights.limits_certificates and rejects(["reader"], b"")
+
+    replace_text(file, ANN)
+
+    poll(rights, 2)
+    assert not rights.limits_certificates and rejects(["reader"], b"") is None
