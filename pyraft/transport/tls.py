@@ -94,7 +94,7 @@ class Tls:
         from ._secret import issue, parse_secrets  # cryptography is slow to import.
 
         secrets = parse_secrets(secret)
-        names = (*hosts,) if isinstance(hosts, Iterable) and not isinstance(hosts, str) else (hosts,)
+        names = (hosts,) if isinstance(hosts, str) else (*hosts,)
         if not all(isinstance(name, str) for name in names):
             raise ConfigError("tls: hosts must be a list of host names as strings, such as ['db1.example']")
         return cls(*issue(secrets, MEMBER_NAME, names), _secrets=secrets, _hosts=names)
