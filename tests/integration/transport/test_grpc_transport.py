@@ -53,7 +53,7 @@ def test_port_in_use_fails_immediately_with_advice(make):
 
 def test_binding_a_non_local_address_fails():
     with pytest.raises(TransportError, match=r"cannot listen on 192\.0\.2\.1:0: .*ssign"):
-        GrpcTransport("192.0.2.1:0")
+        GrpcTransport("192.0.2.1:0", tls=False)
 
 
 def test_call_over_ipv6():

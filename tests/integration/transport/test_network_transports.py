@@ -85,10 +85,10 @@ def test_invalid_tls_material_is_rejected(kind, authority):
     ours, foreign = authority("mine"), authority("yours")
     with pytest.raises(ConfigError, match="private_key is not PEM"):
         Tls(ours.certificate, b"secret", ours.ca)
-    for tls in (
-        Tls(ours.certificate, foreign.private_key, ours.ca),
-        Tls(ours.certificate, ours.private_key, b"-----BEGIN NOTHING-----"),
-        Tls(ours.certificate, b"-----BEGIN \xff", ours.ca),
+    for tls, cause in (
+        (Tls(ours.certificate, foreign.private_key, ours.ca), "do not match"),
+        (Tls(ours.certificate, ours.private_key, b"-----BEGIN NOTHING-----"), "ca contains no usable"),
+        (Tls(ours.certificate, b"-----BEGIN \xff", ours.ca), "the private key has no"),
     ):
-        with pytest.raises(ConfigError, match="do not match"):
+        with pytest.raises(ConfigError, match=cause):
             kind("127.0.0.1:0", tls=tls)

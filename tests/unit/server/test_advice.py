@@ -125,7 +125,8 @@ def string_literals(node):
 def real_messages():
     """Return the sentences in the library's source, and the messages that it assembles from parts."""
     package = Path(pyraft.__file__).parent
-    files = [*package.glob("core/**/*.py"), *package.glob("server/**/*.py"), package / "_open.py"]
+    files = [*package.glob("core/**/*.py"), *package.glob("server/**/*.py")]
+    files += [package / "_open.py", package / "_addresses.py"]
     literals = [text for file in files for text in string_literals(ast.parse(file.read_text("utf-8")))]
     return [
         *(text for text in literals if " " in text),
@@ -167,7 +168,7 @@ def test_only_a_port_in_use_is_blamed_on_another_process(port):
             if port == "client":
                 _listen(host, number, address).close()
             else:
-                (TcpTransport if port == "tcp" else GrpcTransport)(address).close()
+                (TcpTransport if port == "tcp" else GrpcTransport)(address, tls=False).close()
         return str(raised.value)
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
