@@ -22,7 +22,9 @@ def stack():
 def busy(stack):
     """Return a function that returns the busy threads, except for those of earlier tests."""
     threads, earlier = stack.enter_context(BusyThreads()), set(threading.enumerate())
-    return lambda seconds=0: threads.wait(seconds, earlier)
+    return lambda seconds=0: {
+        work.thread for work in threads.wait(seconds, lambda work: work.thread not in earlier)
+    }
 
 
 def test_a_plain_thread_is_busy_until_it_ends_unless_it_is_a_daemon(stack, busy):
@@ -84,3 +86,32 @@ def test_a_process_pool_is_busy_only_while_it_has_a_job_or_a_callback(stack, bus
     assert busy() == {manager}
     done.set()
     assert not busy(WAIT_TIMEOUT)
+
+
+def test_a_pool_counts_although_a_daemon_has_started_its_thread(stack, busy):
+    done, pool = threading.Event(), stack.enter_context(ThreadPoolExecutor(1))
+    stack.callback(done.set)
+
+    def handle():
+        pool.submit(done.wait)
+        pool.shutdown()  # The daemon now waits in the pool's code, but is not one of its threads.
+
+    (handler := threading.Thread(target=handle, daemon=True)).start()
+    (worker,) = eventually(busy)
+    assert worker.daemon and worker is not handler
+
+
+def test_each_job_of_a_thread_has_its_own_identity_and_queued_jobs_are_counted(stack):
+    threads, pool = stack.enter_context(BusyThreads()), stack.enter_context(ThreadPoolExecutor(1))
+    thread, gates = pool.submit(threading.current_thread).result(), [threading.Event() for _ in range(3)]
+    futures, jobs = [pool.submit(gate.wait) for gate in gates], []
+    for gate in gates:
+        stack.callback(gate.set)
+    for future, gate, queued in zip(futures, gates, ([2], [1], []), strict=True):
+        eventually(future.running)
+        found = {work for work in threads.find() if work.thread is thread}
+        assert found <= threads.find()
+        assert [work.queued for work in found if work.queued] == queued
+        jobs += [work for work in found if not work.queued]
+        gate.set()
+    assert len(set(jobs)) == len(jobs) == 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 import os
 import re
 import shlex
@@ -17,6 +18,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from pyraft import Config, run
+from pyraft._program import run as steps
 from pyraft.cli.main import make_parser
 from pyraft.cli.serve import parse_members
 from pyraft.server import Server
@@ -419,3 +422,14 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
             process.terminate()
         for process in running:
             process.wait(WAIT_TIMEOUT)
+
+
+def test_a_stop_spares_the_children_and_outlasts_the_longest_stop_of_run():
+    grace = inspect.signature(run).parameters["grace"].default
+    member = 2 * Config().shutdown_grace + steps._STORE_SECONDS
+    # The service gets ``grace``, and so does each of the two waits in Python's exit.
+    longest = 2 * steps._TRANSFER_SECONDS + 3 * grace + member + 2 * steps._UNWIND_SECONDS
+    assert "\nKillMode=mixed\n" in UNIT
+    assert int(re.search(r"(?m)^TimeoutStopSec=(\d+)$", UNIT)[1]) > longest
+    manifest = (DEPLOY / "statefulset.yaml").read_text()
+    assert int(re.search(r"terminationGracePeriodSeconds: (\d+)", manifest)[1]) > longest

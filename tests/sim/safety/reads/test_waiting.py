@@ -246,7 +246,6 @@ def test_timeout_on_a_member_that_may_have_missed_a_change_says_so(script, id, o
     assert not read.done()
     error = read.exception(0.02)
     assert type(error) is ReadTimeoutError and "may have missed a change" in str(error)
-    cluster.release(f"{id}-fsm")
 
 
 def test_change_after_the_confirmation_still_ends_the_wait(script):
