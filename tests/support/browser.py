@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from base64 import b64decode
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -159,6 +159,15 @@ class Browser:
         """Return the text of each visible element that matches a CSS selector."""
         elements = f"[...document.querySelectorAll({json.dumps(selector)})]"
         return self.look(f"{elements}.filter(item => item.checkVisibility()).map(item => item.innerText)")
+
+    @contextmanager
+    def hidden(self):
+        """Cover the page with another tab."""
+        other = self._do("Target.createTarget", url="about:blank")["targetId"]
+        eventually(lambda: self.look("document.hidden"), "the page is hidden")
+        yield
+        self._do("Target.closeTarget", targetId=other)
+        self._do("Page.bringToFront")
 
     def picture(self, path):
         data = self._do("Page.captureScreenshot", captureBeyondViewport=True)["data"]

@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from heapq import nlargest
+from itertools import chain, islice
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
@@ -28,7 +29,8 @@ from ...runtime import Runtime
 from ...store import Sessions, Store
 from ...store.codec import unpack
 from ...store.domain.machine import is_machine
-from ...store.semaphores import QueueSize
+from ...store.internals import SessionsInternals, StoreInternals
+from ...store.semaphores import QueueSize, Requester, Summary
 from .health import assess, migration_warnings
 from .proposals import describe_request
 from .survey import summarize_versions
@@ -46,7 +48,6 @@ _RATE_SECONDS = 10.0
 _MAX_ROWS = 50
 _MAX_LIST_ITEMS = 10
 _MAX_TEXT_LENGTH = 200
-_MAX_LEADER_HISTORY = 50
 _HISTOGRAM = "commit_seconds"
 
 HistogramSample = Mapping[str, int | float]
@@ -105,7 +106,6 @@ class Overview:
             **self._gateway.describe(),
             "first_index": status.first_index,
             "snapshot_index": status.snapshot_index,
-            "leaders": self._leaders.entries(),
             "peers": {
                 peer.id: {"match": peer.match, "state": str(peer.state)} for peer in status.peers.values()
             },
@@ -217,7 +217,6 @@ class Overview:
         health = assess(self._id, members, local["problems"], rate, local["unreachable"])
         self._period = PERIOD if health.leader else _ELECTION_PERIOD
         leader = next((member for member in members if member["id"] == health.leader), None)
-        history = (leader or local).get("leaders") or local["leaders"]
         peers = (leader or local).get("peers", {})
         for member in members:
             if "last_index" not in member and member["id"] in peers:
@@ -232,7 +231,8 @@ class Overview:
             **health.as_dict(),
             "warnings": migration_warnings(members),
             "class_version": self._class_version(members),
-            "leaders": history[:_MAX_LIST_ITEMS],
+            "leaders": self._leaders.entries(),
+            "leader_count": self._leaders.count,
             "members": members,
             "work": throughput.get(health.leader or ""),
             **self._state(),
@@ -252,44 +252,46 @@ class Overview:
         if isinstance(fsm, Sessions):
             state["sessions"] = _sessions(fsm, store)
         if store is not None:
-            sizes, queues = store.sizes(), store.queues()
+            sizes, internals = store.sizes(), StoreInternals(store)
+            locks, queues = internals.copy_locks(), internals.copy_queues()
+            contended = nlargest(_MAX_ROWS, locks.values(), key=lambda lock: (lock.waiting, lock.size))
+            longest = nlargest(_MAX_ROWS, queues.values(), key=lambda queue: (sum(queue.size), queue.waiting))
             state["keys"] = {"count": sizes.keys, "bytes": sizes.bytes}
-            # In the JSON, "lent" is the number of grants and "line" is the wait queue.
-            semaphores = [
-                {
-                    "name": display_text(semaphore.shelf),
-                    "slots": semaphore.slots,
-                    "free": semaphore.free,
-                    "lent": semaphore.lent,
-                    "waiting": semaphore.waiting,
-                    **queues.get(semaphore.shelf, QueueSize())._asdict(),
-                    "holders": [
-                        {"session": holder.session, "note": display_text(holder.note)}
-                        for holder in semaphore.holders
-                    ],
-                    "line": [
-                        {"session": waiter.session, "note": display_text(waiter.note)}
-                        for waiter in semaphore.line
-                    ],
-                }
-                for semaphore in store.busiest(2 * _MAX_ROWS, _MAX_LIST_ITEMS)
-            ]
-            state["locks"] = [row for row in semaphores if row["slots"]][:_MAX_ROWS]
-            state["queues"] = [row for row in semaphores if not row["slots"]][:_MAX_ROWS]
+            state["locks"], state["lock_count"] = [*map(_semaphore_row, contended)], len(locks)
+            state["queues"], state["queue_count"] = [*map(_semaphore_row, longest)], len(queues)
         return state
 
 
+def _semaphore_row(summary: Summary) -> dict[str, Any]:
+    def describe(requesters: list[Requester]) -> list[dict[str, Any]]:
+        return [{"session": session, "note": display_text(note)} for session, note in requesters]
+
+    info = summary.as_info()
+    # In the JSON, "lent" is the number of grants and "line" is the wait queue.
+    return {
+        "name": display_text(info.shelf),
+        "slots": info.slots,
+        "free": info.free,
+        "lent": info.lent,
+        "waiting": info.waiting,
+        **(QueueSize() if info.slots else summary.size)._asdict(),
+        "holders": describe(info.holders),
+        "line": describe(info.line),
+    }
+
+
 def _sessions(fsm: Sessions, store: Store | None) -> dict[str, Any]:
-    open_sessions = fsm.open
+    """Return the number of sessions, and a row for those that hold the most, followed by the oldest others."""
+    states = SessionsInternals(fsm).states.copy()
+    holders = {} if store is None else StoreInternals(store).top_holders(_MAX_ROWS, _MAX_LIST_ITEMS)
+    ids = chain((id for id in holders if id in states), (id for id in states if id not in holders))
     rows = []
-    for id, ttl in islice(open_sessions.items(), _MAX_ROWS):
-        held = (
-            []
-            if store is None
-            else [display_text(grant.shelf) for grant in store.grants(id)[:_MAX_LIST_ITEMS]]
+    for id in islice(ids, _MAX_ROWS):
+        count, names = holders.get(id, (0, []))
+        rows.append(
+            {"id": id, "ttl": round(states[id].ttl, 3), "has": [*map(display_text, names)], "held": count}
         )
-        rows.append({"id": id, "ttl": round(ttl, 3), "has": held})
-    return {"count": len(open_sessions), "some": rows}
+    return {"count": len(states), "some": rows}
 
 
 def display_text(text: str | bytes) -> str:
@@ -344,7 +346,9 @@ class LeaderHistory:
     def __init__(self, raft: Raft, runtime: Runtime) -> None:
         self._raft = raft
         self._runtime = runtime
-        self._periods = deque([self._new_period(raft.leader_id)], _MAX_LEADER_HISTORY)
+        self._periods = deque([self._new_period(raft.leader_id)], _MAX_LIST_ITEMS)
+        self.count = 1
+        """The number of periods, including those that are no longer kept."""
         self._observer = Observer(self._on_observation, capacity=1)
         raft.register_observer(self._observer)
 
@@ -372,4 +376,5 @@ class LeaderHistory:
             latest = self._periods[-1]
             if (period.leader, period.term) != (latest.leader, latest.term):
                 self._periods.append(period)
+                self.count += 1
         return False

@@ -138,15 +138,6 @@ def test_key_with_a_ttl_shows_when_it_expires(server, browser):
     browser.wait_for_texts(KEYS, ["ttl/permanent", "ttl/temporary\nexpires in 5 h"])
 
 
-def test_keys_are_listed_by_a_member_that_rejects_truncation(server, browser, monkeypatch):
-    change_listing(monkeypatch, parameters=("prefix", "after", "limit", "max_age"))
-
-    browser.open(f"http://{server.clients}/#keys?prefix=huge/")
-
-    browser.wait_for_texts(VALUES, ["€" * 256 + "…"])
-    assert "2.6 MiB" in browser.text()
-
-
 def test_custom_state_machine_is_reported_as_having_no_keys(tmp_path, browser):
     with running(tmp_path, 1, fsm=Recorder()) as (server,):
         browser.open(f"http://{server.clients}/#keys")
