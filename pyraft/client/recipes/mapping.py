@@ -262,10 +262,17 @@ class ReplicatedDict(MutableMapping[str, Any]):
             KeyError: The mapping is empty.
         """
         self._check_can_block()
-        while candidates := self._client.list(self._prefix, limit=_PAGE_KEYS).result():
-            for key in [entry.key[len(self._prefix) :] for entry in candidates]:
-                with suppress(KeyError):  # Another client removed the key first.
-                    return key, self.pop(key)
+        claims, claim, after = self._cache.popping, object(), ""
+        while (page := self._client.list(self._prefix, after=after, limit=_PAGE_KEYS).result()) or after:
+            for key in [entry.key[len(self._prefix) :] for entry in page]:
+                # If n threads competed for the first key, they would conflict about n * n / 2 times.
+                if claims.setdefault(key, claim) is claim:
+                    try:
+                        with suppress(KeyError):  # Another client removed the key first.
+                            return key, self.pop(key)
+                    finally:
+                        del claims[key]
+            after = page[-1].key if len(page) == _PAGE_KEYS else ""
         raise KeyError("popitem(): mapping is empty")
 
     def clear(self) -> None:
@@ -386,6 +393,8 @@ class MappingCache(ChangeStream):
             context.runtime, context.new_transport(), context.endpoints, prefix, None, context.timeout
         )
         self.is_ready = False
+        self.popping: dict[str, object] = {}
+        """The keys that calls of ``popitem`` in this process are removing, each with a token of its call."""
         self._lock = context.runtime.lock()
         self._ready = context.new_future("loading a mapping")
         self._entries: dict[str, Entry] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -120,6 +121,23 @@ def test_popitem_finds_an_item_that_the_local_copy_lacks(clients):
     theirs._cache.stop()  # the local copy is stale from now on
     ours["new"] = 1
     assert theirs.popitem() == ("new", 1)
+
+
+def test_concurrent_calls_of_popitem_do_not_conflict(clients, monkeypatch):
+    monkeypatch.setattr("pyraft.client.recipes.mapping._PAGE_KEYS", 4)
+    table, items, writes, write = (
+        clients[0].mapping("pop/"),
+        {f"{n}": n for n in range(20)},
+        [],
+        clients[0].write,
+    )
+    table.update(items)
+    monkeypatch.setattr(clients[0], "write", lambda *arguments: writes.append(arguments) or write(*arguments))
+    with ThreadPoolExecutor(25) as pool:
+        calls = [pool.submit(table.popitem) for _ in range(25)]
+    assert sorted(call.result() for call in calls if not call.exception()) == sorted(items.items())
+    assert [type(call.exception()) for call in calls if call.exception()] == [KeyError] * 5
+    assert len(writes) == 20 and not table._cache.popping
 
 
 def test_iteration_uses_a_snapshot_while_keys_are_deleted(clients):
