@@ -164,4 +164,20 @@ MUTANTS = [
         "node.header, self._term, last.index, last.term, not self._is_pre_vote, lineage",
         "without pre-vote, a server that cannot receive messages disrupts the leader in each election",
     ),
+    Mutant(
+        "transfer-stays-forced",
+        "core/leader/transfer.py",
+        "self._is_forced = request.is_forced",
+        "self._is_forced |= request.is_forced",
+        "after a forced transfer has failed, the next one does not wait for its target",
+        script="tests/sim/safety/test_later_transfers.py",
+    ),
+    Mutant(
+        "later-stall-judged-by-first-voters",
+        "core/leader/give_way.py",
+        "if self._leadership.silenced_turn != self._main_thread.turn:",
+        "if self._leadership.silenced_turn < 0:",
+        "a leader keeps its clients in a stall, because a voter was down during an earlier one",
+        script="tests/sim/safety/test_client_failover.py",
+    ),
 ]

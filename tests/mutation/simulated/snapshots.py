@@ -212,4 +212,12 @@ MUTANTS = [
         "after a failed restore and then a damaged snapshot, the log is replayed onto half a state",
         script="tests/sim/safety/test_startup.py",
     ),
+    Mutant(
+        "restore-forgets-the-snapshot-from-before-a-restart",
+        "core/snapshot/snapshotter.py",
+        "needs_earlier = self._newest > ",
+        "needs_earlier = self._taken > ",
+        "a restarted sole voter deletes its only snapshot in a restore",
+        script="tests/sim/safety/test_restore_listings.py",
+    ),
 ]
