@@ -59,13 +59,11 @@ def _threads(call: Callable[[int], object], before: Callable[[int], object] = in
 
 def _http(address: str, line: str) -> _Case:
     async def send(number: int) -> bool:
-        reader, writer = await asyncio.open_connection(*address.split(":"))
+        reader, writer = await asyncio.open_connection(*address.split(":"), limit=1 << 30)
         writer.write(f"{line.format(number)} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
         head = await reader.readuntil(b"\r\n\r\n")
         if b"chunked" in head:
-            tail = b""
-            while not tail.endswith(b"\r\n0\r\n\r\n"):
-                tail = tail[-8:] + await reader.read(1 << 16)
+            await reader.readuntil(b"0\r\n\r\n")
         writer.close()
         return not head.startswith(b"HTTP/1.1 2")
 

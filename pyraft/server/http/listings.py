@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import count, islice
 from sys import maxsize
 from typing import Any
 from weakref import WeakValueDictionary
@@ -31,14 +31,18 @@ _turns: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValue
 async def paced(chunks: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
     """Yield ``chunks``, while all listings on this event loop together build at most one chunk per iteration.
 
-    Sending to a fast client never waits, so the listings would otherwise hold up every other request.
+    Sending to a fast client never waits, so the listings would otherwise hold up every other request. The first two
+    chunks are exempt: a listing of one chunk then ends at once, and does not count among the running exports.
     """
     loop = asyncio.get_running_loop()
     turn = _turns.setdefault(loop, asyncio.Lock())
-    while True:
-        async with turn:
-            await _next_iteration(loop)
+    for number in count():
+        if number < 2:
             chunk = next(chunks, b"")
+        else:
+            async with turn:
+                await _next_iteration(loop)
+                chunk = next(chunks, b"")
         if not chunk:
             return
         yield chunk

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+from itertools import pairwise
 from types import SimpleNamespace
 
 import msgpack
@@ -179,7 +181,7 @@ def test_concurrent_listings_build_one_chunk_per_iteration_of_the_event_loop():
     events = []
 
     async def drain():
-        return [chunk async for chunk in listings.paced(events.append("chunk") or b"x" for _ in range(3))]
+        return [chunk async for chunk in listings.paced(events.append(n) or b"x" for n in range(5))]
 
     async def serve():
         streams = asyncio.gather(*(drain() for _ in range(5)))
@@ -188,5 +190,17 @@ def test_concurrent_listings_build_one_chunk_per_iteration_of_the_event_loop():
             await asyncio.sleep(0)
         return streams.result()
 
-    assert asyncio.run(serve()) == [[b"x"] * 3] * 5
-    assert "chunk chunk" not in " ".join(events)
+    assert asyncio.run(serve()) == [[b"x"] * 5] * 5
+    later = [event == "other" for event in events if event not in (0, 1)]
+    assert all(map(any, pairwise(later)))
+
+
+def test_short_exports_do_not_use_up_the_limit_on_running_ones(server, client):
+    host, port = server.clients.split(":")
+    connections = [HTTPConnection(host, int(port), timeout=WAIT_TIMEOUT) for _ in range(30)]
+    with ExitStack() as stack:
+        for connection in connections:
+            stack.enter_context(closing(connection)).connect()
+        for connection in connections:
+            connection.request("GET", "/v1/export?prefix=key/000")
+        assert {connection.getresponse().status for connection in connections} == {200}
