@@ -135,6 +135,14 @@ class Tls:
         """
         return self if self.files is None else Tls.from_files(*self.files, client_ca=self.client_ca_file)
 
+    def _naming(self, hosts: Iterable[str]) -> Tls:
+        """Return settings from the same secrets, with a new certificate that also names ``hosts``."""
+        from ._secret import issue
+
+        names = (*self._hosts, *hosts)
+        certificate, private_key, _ = issue(self._secrets, MEMBER_NAME, names)
+        return replace(self, certificate=certificate, private_key=private_key, _hosts=names)
+
     def stamp(self) -> tuple[Stamp, ...]:
         """Return a value that changes whenever one of the files changes or a symlink to it is retargeted."""
         return tuple(file_stamp(file) for file in (*(self.files or ()), self.client_ca_file) if file)
@@ -196,12 +204,7 @@ def load_secret(file: str | os.PathLike[str]) -> Tls:
 
 def naming_hosts(tls: Tls, hosts: Iterable[str]) -> Tls:
     """Return settings whose certificate also names ``hosts``, for clients such as curl. Only a secret allows that."""
-    if not tls._secrets:
-        return tls
-    from ._secret import issue
-
-    certificate, private_key, _ = issue(tls._secrets, MEMBER_NAME, [*tls._hosts, *hosts])
-    return replace(tls, certificate=certificate, private_key=private_key)
+    return tls._naming(hosts) if tls._secrets else tls
 
 
 def checks_hosts(tls: Tls) -> bool:
