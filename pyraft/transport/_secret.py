@@ -114,10 +114,9 @@ def _sign(
     critical: Sequence[x509.ExtensionType],
     others: Sequence[x509.ExtensionType] = (),
 ) -> bytes:
-    builder = x509.CertificateBuilder(
-        issuer_name=x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _name_of(ca_key))]),
-        subject_name=x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject)]),
-    )
+    builder = x509.CertificateBuilder()
+    builder = builder.issuer_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _name_of(ca_key))]))
+    builder = builder.subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject)]))
     builder = builder.public_key(key).serial_number(x509.random_serial_number())
     builder = builder.not_valid_before(_VALID_FROM).not_valid_after(_VALID_UNTIL)
     identifiers = (  # Strict verifiers, such as the default one of Python 3.13, require them.

@@ -16,11 +16,9 @@ from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
 from pyraft.transport import Tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
-from tests.support.markdown import blocks_of
-from tests.support.mounted_apps import running_apps
+from tests.support.http_clusters import running
 from tests.support.ports import free_ports
-from tests.support.tokens import RIGHTS, line, replace_text
+from tests.support.tokens import RIGHTS
 
 PAGE = (Path(__file__).parents[3] / "docs/operations/security.md").read_text(encoding="utf-8")
 SECRET, CREATE, SERVE, CONNECT = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
@@ -106,18 +104,3 @@ def test_the_files_of_a_secret_serve_the_cli_and_curl(tmp_path, monkeypatch):
         assert main(["put", "colour", "red", "--servers", server.clients]) == 0
         curl = ["curl", "-s", "--noproxy", "*", "--cacert", "ca.pem", "-H", "Authorization: Bearer secret"]
         assert subprocess.check_output([*curl, f"https://{server.clients}/v1/keys/colour"]) == b"red"
-
-
-def test_the_subclassed_guard_rejects_a_revoked_token(tmp_path, caplog):
-    def status():
-        return send_http(member, "GET", "/v1/status", authorization="Bearer ann").status
-
-    caplog.set_level("INFO")
-    (block,) = [block for block in blocks_of(PAGE, "security.md") if "class Audited" in block.code]
-    exec(block.code, names := {})
-    (tmp_path / "tokens").write_text(line("ann"))
-    with running_apps(tmp_path, 1, names["audited_app"]) as (member,):
-        assert status() == 200
-        assert "GET /v1/status" in caplog.messages
-        replace_text(tmp_path / "tokens", line("bob"))
-        eventually(lambda: status() == 401, "the token is revoked")

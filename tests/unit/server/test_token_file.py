@@ -84,6 +84,24 @@ def test_a_subclass_with_its_own_storage_is_revoked_too(file):
     assert poll(rights, 7)[1] == []
 
 
+def test_a_list_that_nothing_polls_reloads_itself_when_it_is_used(file, monkeypatch):
+    def names_after(seconds):
+        clock[0] += seconds
+        return poll(rights, 0)[1]
+
+    clock = [0.0]
+    monkeypatch.setattr("pyraft.server.http.auth._now", lambda: clock[0])
+    rights = AccessList.load(file)
+    replace_text(file, ANN)
+    assert [names_after(1), names_after(1)] == [["ann", "eve"], ["ann"]]
+    replace_text(file, "")
+    assert [names_after(2) for _ in range(4)] == [["ann"], ["ann"], ["ann"], []]
+    replace_text(file, EVE)
+    assert names_after(2) == ["eve"]
+    file.unlink()
+    assert names_after(3600) == []
+
+
 def test_joined_files_and_usual_names_load_and_a_comment_ends_only_with_its_line(file):
     names = ["operator", "*.example", "spiffe://a/b", "größe", "10.0.0.1", "_job", "@team"]
     text = "".join(f"\ufeff{name} write certificate\r\n" for name in names) + f"# was:\u2028{EVE}"
