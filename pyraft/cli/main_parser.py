@@ -9,7 +9,7 @@ _GROUPS = {
     "run servers": "dev serve init",
     "operate a cluster": "status members verify migrate backup restore",
     "use keys, locks and queues": "get put delete add list watch export import lock locks queue",
-    "inspect or repair a stopped server": "check log rewind recover",
+    "inspect or repair a stopped server": "check log accept rewind recover",
     "set up the shell": "completion",
 }
 

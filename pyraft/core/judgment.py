@@ -13,28 +13,27 @@ from ..futures import RaftFuture
 from ..status import Verification
 from .apply.recorded_states import StateHash
 from .context import NodeContext
+from .rules.election import is_elected
 from .state.verdict import Verdict
 
 
 class Comparison(NamedTuple):
-    """The result of a verification, with what a member needs to judge itself.
+    """What a member needs to judge itself.
 
     Attributes:
+        result: The comparison of the states without the results that sessions retain, which are only outcomes.
         witnesses: The compared members that neither refuse calls nor have a changed replay.
-        is_for_doubt: Whether a member whose state is in doubt has requested the run.
         is_by_snapshot: Whether the members have hashed their snapshots, because they have no digest.
     """
 
     result: Verification
     witnesses: Collection[str]
-    is_for_doubt: bool
     is_by_snapshot: bool
 
-    @property
-    def agreeing(self) -> list[str]:
-        """The compared members that are not reported."""
-        divergence = self.result.divergence
-        return [id for id in self.result.digests if divergence is None or id not in divergence.members]
+
+def agreeing_members(result: Verification) -> list[str]:
+    """Return the compared members that ``result`` does not report."""
+    return [id for id in result.digests if result.divergence is None or id not in result.divergence.members]
 
 
 def restore_verdict(node: NodeContext) -> None:
@@ -49,13 +48,15 @@ def restore_verdict(node: NodeContext) -> None:
 
 def judge(node: NodeContext, comparison: Comparison, own: StateHash) -> None:
     """Begin or end this server's refusal, and record a confirmed digest for the next replay. Never blocks."""
-    fsm, result, agreeing = node.fsm, comparison.result, comparison.agreeing
+    fsm, result, agreeing = node.fsm, comparison.result, agreeing_members(comparison.result)
     if result.index < fsm.applied.restored_index:  # A snapshot has replaced the state that was compared.
         return
     refusal, divergence = fsm.refusal, result.divergence
     is_by_snapshot, outcomes = comparison.is_by_snapshot, node.outcome_check.outvoted()
     is_outvoted = divergence is not None and divergence.has_majority and node.id in divergence.members
-    if node.id in agreeing and any(id != node.id and id in comparison.witnesses for id in agreeing):
+    has_witness = any(id != node.id and id in comparison.witnesses for id in agreeing)
+    # Without a quorum, the witness may have the same wrong state, and merely not know it yet.
+    if node.id in agreeing and has_witness and is_elected(node.state.configuration, agreeing):
         if refusal.is_active:
             refusal.set_verdict(None)
             # If the replay has changed, then it was the original run that was wrong.

@@ -55,9 +55,8 @@ class VerificationSchedule:
 
     def is_doubt_due(self, now: float, is_refusing: bool) -> bool:
         """Return whether a server whose state is in doubt may ask for a run."""
-        if (
-            not self._doubt_pause
-        ):  # The server may be giving wrong answers, so its first run comes one pause early.
+        # The server may be giving wrong answers, so its first run comes one pause early.
+        if not self._doubt_pause:
             return now >= max(self._idle_until, self._rested_at - self._rest)
         pause = min(self._doubt_pause, _MAX_REFUSING_PAUSE) if is_refusing else self._doubt_pause
         return now >= max(self._idle_until, self._rested_at, self._doubted_at + pause)
