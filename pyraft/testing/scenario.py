@@ -33,6 +33,7 @@ from ..runtime.limits import Limits
 from ..runtime.text_files import decode_text
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
+from .divergence.cluster import DivergenceCluster
 from .faults.aimed.ambush import Ambush
 from .faults.aimed.errands import Errands
 from .faults.aimed.lasting import Lasting
@@ -86,15 +87,17 @@ _BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
 _TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
-WORKLOADS = ("core", "service", "on-disk", "releases")
+WORKLOADS = ("core", "service", "on-disk", "releases", "divergence")
 """The workloads: commands submitted directly to ``Raft``, real clients that use the key-value service, direct
-commands to a state machine on disk, and real clients of an application whose releases are being deployed."""
+commands to a state machine on disk, real clients of an application whose releases are being deployed, and real
+clients of servers whose states may be wrong."""
+_WITH_APPLICATION = ("releases", "divergence")
 
 _SCRIPTS_IN_TURN = (Priorities.name, Overload.name, Errands.name)
 _SCRIPTS = (*_SCRIPTS_IN_TURN, WrongAddress.name)
 _TURNS = (*(Ambush.name, Lasting.name, Ambush.name, OneEpisode.name, Ambush.name) * 4, *_SCRIPTS_IN_TURN)
 """The faults of consecutive short seeds. Their number is prime, so each meets every workload and episode."""
-_OWN_FSM = {"service": "Sessions(Store())", "releases": "its own application"}
+_OWN_FSM = {"service": "Sessions(Store())", **dict.fromkeys(_WITH_APPLICATION, "its own application")}
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
@@ -178,7 +181,8 @@ class Scenario:
         workload: "core" submits commands directly to ``Raft``. "service" runs real clients against the
             gateway and ``Sessions(Store())``; a client's position then determines what it does. "on-disk"
             is like "core", with ``Sessions(OnDiskKvFsm())`` as the default state machine. "releases"
-            deploys three releases of a ``Replicated`` class or, for an odd seed, of a ``SqliteFSM``.
+            deploys three releases of a ``Replicated`` class or, for an odd seed, of a ``SqliteFSM``. "divergence"
+            damages a server's state, or deploys a careless or a harmless release.
         beside: For the service workload, "memory" or "disk" runs the store beside a ``KvFsm`` that is kept there.
         short: Whether to omit the final checks that add load and further failures.
         low_thresholds: The groups of internal size thresholds to lower, such as "checksums". They are lowered in
@@ -233,9 +237,9 @@ class Scenario:
         is_service = self.workload == "service"
         if self.fsm:
             _check_accepts_fsm(self.workload)
-        if self.workload == "releases" and self.preempt_lines:
+        if self.workload in _WITH_APPLICATION and self.preempt_lines:
             raise ConfigError(
-                "the state machines of the releases workload hold real locks; omit preempt_lines"
+                f"the state machines of the {self.workload} workload hold real locks; omit preempt_lines"
             )
         if self.beside != "" and not (is_service and self.beside in tuple(BESIDE)):
             raise ConfigError(
@@ -322,6 +326,8 @@ def _supports_fault(workload: str, name: str) -> bool:
     """Return whether a workload can run with the named fault."""
     if workload == "releases":
         return KIND_OF[name] in RELEASE_FAULTS
+    if workload == "divergence":  # A restore would copy one server's state to all.
+        return KIND_OF[name] in RELEASE_FAULTS and KIND_OF[name] is not OlderBackups
     if name in (*_SCRIPTS, OneEpisode.name):
         return workload != "service"
     return KIND_OF[name] not in (OlderBackups, *(CORE_FAULTS if workload == "service" else SERVICE_FAULTS))
@@ -418,8 +424,8 @@ def draw_scenario(
         servers: The number of servers. By default, the seed chooses 3 or 5.
         seconds: The virtual seconds to run with faults. A short scenario may use fewer.
         episodes: The probability that a long scenario runs episodes (short, scripted failure sequences) instead
-            of other faults. 0 also omits them from short scenarios. The service and releases workloads have none.
-        workload: "core", "service", "on-disk" or "releases", as in ``Scenario``.
+            of other faults. 0 also omits them from short scenarios. Only the core and on-disk workloads have any.
+        workload: "core", "service", "on-disk", "releases" or "divergence", as in ``Scenario``.
         long: The probability of a long scenario, with steady load, faults at random times and all final checks.
             A short one aims its faults at a few requests or, in the releases workload, deploys a careless release.
 
@@ -445,6 +451,8 @@ def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> S
     rng, is_service = Random(f"scenario/{scenario.seed}/short"), scenario.workload == "service"
     drawn_servers, roll = rng.choice([3, 3, 3, 3, 4, 5, 5]), rng.random()
     scenario = replace(scenario, servers=servers or drawn_servers, preempt_lines=0.0, short=True)
+    if scenario.workload == "divergence":
+        return replace(scenario, seconds=min(scenario.seconds, 6.0), faults=scenario.faults[:1])
     if scenario.workload == "releases":
         timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.2)
         scenario = replace(scenario, config=scenario.config | timeouts, clients=(ClientSpec(12.0),) * 2)
@@ -569,6 +577,8 @@ def _draw_long(seed: int, servers: int | None, seconds: float, episodes: float, 
         return _with_service(scenario, faults)
     if workload == "releases":
         return _with_releases(scenario)
+    if workload == "divergence":
+        return _with_divergence(_with_releases(scenario))
     scenario = _with_forwarding(_with_episodes(replace(scenario, workload=workload), episodes))
     return _with_checkpoints(scenario) if workload == "on-disk" else scenario
 
@@ -638,6 +648,17 @@ def _with_releases(scenario: Scenario) -> Scenario:
     )
 
 
+def _with_divergence(scenario: Scenario) -> Scenario:
+    """Return a ``scenario`` of the releases workload as one of the divergence workload."""
+    return replace(
+        scenario,
+        workload="divergence",
+        clients=(ClientSpec(rate=4.0, haste=0.2),) * 2,
+        config={**scenario.config, "verify_interval": 3.0},
+        faults=tuple(fault for fault in scenario.faults if _supports_fault("divergence", fault.kind)),
+    )
+
+
 def _with_state_machine(scenario: Scenario) -> Scenario:
     """Return ``scenario``, sometimes changed so that the store runs beside another state machine."""
     rng = Random(f"scenario/{scenario.seed}/beside")
@@ -699,7 +720,7 @@ class RunResult:
         events: The most recent events, as (virtual time, thread, event, ...) tuples.
         strikes: A (fault number, injection number) pair for every fault injection.
         begun: For each client, the number of the last operation that it started.
-        history: The clients' operations and their results. Empty for the service and releases workloads.
+        history: The clients' operations and their results. Empty unless the workload is core or on-disk.
     """
 
     scenario: Scenario
@@ -779,6 +800,8 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
         new_cluster = partial(ServiceCluster, beside=scenario.beside)
     elif scenario.workload == "releases":
         new_cluster = CarelessCluster if scenario.short else partial(ReleaseCluster, seconds=scenario.seconds)
+    elif scenario.workload == "divergence":
+        new_cluster = partial(DivergenceCluster, seconds=scenario.seconds)
     cluster: SimCluster = new_cluster(
         scenario.servers,
         scenario.seed,

@@ -108,6 +108,7 @@ def test_members_with_a_manifest_stay_equal_and_healthy_during_an_upgrade(tmp_pa
         with Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as client:
             application.write(client, name)
         eventually(are_equal, "all members are compared and equal")
+        assert not any("refuses reads" in server.log.read_text() for server in servers)
 
     for server in servers:
         server.command += ["--fsm", f"{application.fsm.__module__}:{application.fsm.__name__}"]

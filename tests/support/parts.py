@@ -58,6 +58,7 @@ QUICK = (
     "tests/integration/server/test_tracebacks.py",
     "tests/integration/server/test_unix_socket.py",
     "tests/integration/server/test_vetting_keys.py",
+    "tests/integration/server/test_wrong_state.py",
     "tests/integration/snapshots/test_backups.py::test_compressed_database_is_recognized",
     "tests/integration/snapshots/test_backups.py::test_corrupt_backup_is_rejected_before_anything_changes",
     "tests/integration/snapshots/test_backups.py::test_seekable_file_is_inspected_before_the_restore_begins",
@@ -121,6 +122,7 @@ QUICK = (
     "tests/sim/scenarios/test_long_log.py",
     "tests/sim/scenarios/test_silent_member.py",
     "tests/sim/scenarios/test_stuck_join.py",
+    "tests/sim/scenarios/test_wrong_state.py",
     "tests/sim/smoke/test_digests.py",
 )
 """The paths and single tests that are quick, unless they are marked as slow."""

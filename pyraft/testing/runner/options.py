@@ -142,8 +142,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--workload",
         choices=WORKLOADS,
         help="core: commands go directly to Raft; service: real clients use keys, locks, queues and watches; "
-        "on-disk: like core, with the state on disk; releases: an application is upgraded while clients use it "
-        "(default: core, and for run without --faults, --clients, --rate and --fsm, a mix of all four)",
+        "on-disk: like core, with the state on disk; releases: an application is upgraded while clients use it; "
+        "divergence: a server gets a wrong state, or all get a harmless release "
+        "(default: core, and for run without --faults, --clients, --rate and --fsm, a mix of the first four)",
     )
     group.add_argument("--servers", type=int, help="number of servers, all of them voters")
     group.add_argument(

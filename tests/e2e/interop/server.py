@@ -76,6 +76,10 @@ class Chain(FSM):
     def digest(self) -> bytes:
         return self._digest
 
+    def damage(self) -> None:
+        with self._lock:
+            self._add(b"damage")
+
     def describe(self) -> tuple[int, str]:
         with self._lock:
             return len(self._commands), self._digest.hex()
@@ -149,6 +153,10 @@ class Operations:
     def verify_state(self) -> dict[str, Any]:
         result = self._raft.verify_state().result()
         return {"outcome": result.outcome, "unchecked": result.unchecked}
+
+    def damage(self) -> None:
+        """Change the state of this server alone. The Go server lacks this operation."""
+        self._chain.damage()
 
     def read_index(self) -> int:
         """Return the index at which a read is linearizable. The Go server lacks this operation."""

@@ -68,6 +68,20 @@ def test_a_go_server_skips_the_marker_of_a_state_verification(go_server, tmp_pat
         cluster.converge()
 
 
+def test_a_wrong_member_refuses_calls_beside_a_go_server(go_server, tmp_path):
+    with Cluster(tmp_path, ("py", "py", "py", "py", "go"), "tcp", go_server, versioned=True) as cluster:
+        odd, go = cluster.settle(), cluster.of("go")
+        odd.request("damage")
+        odd.request("write", count=1, prefix="first")
+
+        eventually(lambda: "WrongStateError" in odd.request("forward"), "the differing result convicts it")
+        eventually(lambda: cluster.leader() is not odd, "it hands over the leadership")
+        cluster.lead(go)
+        cluster.kill("n2", "n3")
+        cluster.write(3)  # The wrong member completes the quorum.
+        assert "WrongStateError" in odd.request("forward")
+
+
 @pytest.mark.parametrize("transport", ["tcp", "grpc"])
 def test_a_go_server_counts_as_code_version_1_even_if_it_leads(go_server, tmp_path, transport):
     with Cluster(tmp_path, ("py", "go"), transport, go_server) as cluster:

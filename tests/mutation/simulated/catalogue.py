@@ -33,6 +33,7 @@ from . import (
     snapshots,
     waits,
     wakeups,
+    wrong_state,
 )
 from .mutant import Mutant
 from .service import attempts, decisions, durations, keys, queues, registration, restored
@@ -65,4 +66,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *extensions.MUTANTS,
     *on_disk.MUTANTS,
     *releases.MUTANTS,
+    *wrong_state.MUTANTS,
 )

@@ -26,7 +26,7 @@ class Mutant:
         source: The rule, defect or risk that the mutant is based on.
         also: Further edits, for a bug that needs changes in several places.
         threads: Whether the bug appears only under certain thread interleavings.
-        workload: The workload whose seeds must catch the bug: "core", "service", "on-disk" or "releases".
+        workload: The workload whose seeds must catch the bug, such as "core" or "service".
         script: The path of a file of scripted simulations that runs before the seeds, for a bug that seeds
             rarely reach or whose harm no checker reports.
     """

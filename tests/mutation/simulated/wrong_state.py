@@ -1,0 +1,58 @@
+"""Mutants in how a member finds that its state is wrong, and in what it does then."""
+
+from __future__ import annotations
+
+from .mutant import Mutant
+
+MUTANTS = (
+    Mutant(
+        name="wrong-state-is-never-convicted",
+        file="core/judgment.py",
+        before="    elif is_outvoted and refusal.verdict is None:",
+        after="    elif False:",
+        source="a member that the majority contradicts must stop answering",
+        workload="divergence",
+    ),
+    Mutant(
+        name="wrong-state-answers-stale-reads",
+        file="server/gateway/gateway.py",
+        before="            max_age, seen = 0.0, local_index + 1\n",
+        after="            pass\n",
+        source="a wrong state is not an earlier state of the cluster either",
+        workload="divergence",
+    ),
+    Mutant(
+        name="wrong-state-is-forgotten-by-a-restart",
+        file="core/judgment.py",
+        before="        node.fsm.refusal.set_verdict(verdict)\n    elif",
+        after="        pass\n    elif",
+        source="a restart from the member's own snapshot keeps the wrong state",
+        workload="divergence",
+        script="tests/sim/scenarios/test_wrong_state.py",
+    ),
+    Mutant(
+        name="wrong-state-is-sent-as-a-snapshot",
+        file="core/replication/snapshot_sender.py",
+        before="        if self._may_have_wrong_snapshot():\n",
+        after="        if False:\n",
+        source="a member with a wrong state can still win an election",
+        workload="divergence",
+        script="tests/sim/scenarios/test_wrong_state.py",
+    ),
+    Mutant(
+        name="wrong-state-verdict-never-ends",
+        file="core/apply/refusal.py",
+        before="        if verdict != self.latest_verdict:",
+        after="        if verdict is not None:",
+        source="a rollback of a careless release must bring the member back",
+        workload="divergence",
+    ),
+    Mutant(
+        name="wrong-state-is-inferred-from-a-reworded-replay",
+        file="core/apply/replay.py",
+        before="            if self.has_other_state and self._found is not None and self._found[0] <= at:",
+        after="            if self._found is not None:",
+        source="a release that only rewords results must not take members out of service",
+        workload="divergence",
+    ),
+)
