@@ -41,11 +41,11 @@ groups:
         annotations:
           summary: "{{ $labels.server }} has more than 10,000 committed entries waiting to be applied. Check whether its state machine is too slow."
       - alert: PyraftHasDiverged
-        # There is no waiting period, because a diverged member does not recover by itself.
+        # There is no waiting period, because a diverged member needs a repair.
         expr: max by (job) (pyraft_diverged_members) > 0
         labels: {severity: page}
         annotations:
-          summary: "Members of {{ $labels.job }} have diverged and may serve wrong data. Run pyraft status, and see docs/operations/repair-a-diverged-member.md."
+          summary: "Members of {{ $labels.job }} have diverged. Run pyraft status, and see docs/operations/repair-a-diverged-member.md."
       - alert: PyraftReplayHasChanged
         expr: max by (job) (pyraft_changed_replay) > 0
         labels: {severity: page}

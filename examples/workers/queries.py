@@ -8,8 +8,6 @@ from pyraft import query
 
 
 class ReadableSeats(Seats):
-    version = 1  # The second release of Seats makes this a part of its state.
-
     @query
     def lookup(self, seat: str) -> Record:
         return self.get(seat)

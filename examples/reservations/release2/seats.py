@@ -6,7 +6,7 @@ from typing import Any, BinaryIO
 
 from pyraft import FSMSnapshot, KeyReusedError, Log, RetryCache, SnapshotSink, VersionedFSM
 
-COMMANDS = ["hold", "buy", "expire", "refund", "enable"]
+COMMANDS = ["hold", "buy", "expire", "enable", "refund"]
 HEADER = b"seats 2\n"
 Record = dict[str, Any]
 Result = tuple[int, Record | None]

@@ -130,17 +130,13 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
 
         def has_diverged():
             service.shell("n1", f"pyraft verify --servers {service.socket('n1')}")
-            return service.control("n2")["exitstatus"] == 5
+            return service.send_once("n2", "/seats/a1")[0] == 503
 
         assert service.send("n2", "/seats/stray") == FREE
-        eventually(has_diverged, "n2 stops", pause=0.5)
-        stopped = service.control("n2")
+        eventually(has_diverged, "n2 refuses calls", pause=0.5)
         service.check_only_the_feature_is_down("n2")
         service.control("n3", "stopProcess")
-        service.check_only_the_feature_is_down("n1")
-        service.control("n3", "startProcess")
-        assert service.send("n1", "/seats/a1") == FREE
-        assert (service.control("n2")["start"], service.control("n2")["pid"]) == (stopped["start"], 0)
+        assert service.send("n1", "/seats/a1") == FREE  # n2 still votes.
 
 
 def test_the_project_of_0_11_moves_on_the_same_directories(tmp_path):
