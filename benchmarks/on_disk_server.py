@@ -28,6 +28,7 @@ class Rows(SqliteFSM):
     """A table of incompressible rows. A command names a range of rows, so that filling the table is quick."""
 
     schema = "CREATE TABLE rows (id INTEGER PRIMARY KEY, value BLOB)"
+    __transient__ = ("calls",)
 
     def __init__(self) -> None:
         self.calls = {"apply": 0, "snapshot": 0, "restore": 0}

@@ -109,24 +109,6 @@ for script in [
     shop.script = f"UPDATE items SET name = ''; {script}"
     with opened(shop, 7, directory):
         print(script, attempt(try_migration, shop, 2, Log(1)))
-
-for steps in [
-    ["PRAGMA foreign_keys = OFF;", "COMMIT"],
-    ["-- no keys\\nPRAGMA foreign_keys = OFF;", "COMMIT"],
-    ["-- no keys\\nPRAGMA foreign_keys = OFF", "PRAGMA cache_size = 9", "COMMIT"],
-    ["PRAGMA cache_size = 9;", "PRAGMA foreign_keys = OFF", "COMMIT"],
-    ["PRAGMA cache_size = 9;", "COMMIT", "PRAGMA foreign_keys = OFF"],
-    ["PRAGMA user_version = 5", "COMMIT"],
-]:
-    def prepare(db):
-        for sql in steps:
-            if sql != "COMMIT" or db.in_transaction:
-                (db.executescript if sql.endswith(";") else db.execute)(sql)
-
-    shop = Shop()
-    shop.prepare = prepare
-    with opened(shop, 7):
-        print(steps, shop.db.run("PRAGMA foreign_keys"), shop.db.run("PRAGMA user_version"))
 """
 
 

@@ -1,7 +1,7 @@
 """Digests of a class's commands and constants, which show that a release has edited one.
 
-They are advice only: a refactoring changes a digest, and an edited function outside the class does not. Members
-compare them, so they must not depend on the Python version, the hash seed, formatting, comments or annotations.
+A refactoring changes a digest, and an edited function outside the class does not. Manifests store them, so the
+algorithm must never change, or depend on the Python version, the hash seed, formatting, comments or annotations.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import ast
 import inspect
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, partialmethod
 from hashlib import sha256
@@ -19,6 +19,7 @@ from typing import Any
 
 from ..codec import pack
 from ..sqlite.statements import tokens
+from .local_names import with_numbered_locals
 from .values import TypeTable
 
 _HOOKS = ("execute", "session_ended", "set_limit")
@@ -27,16 +28,22 @@ _MARKERS = frozenset({"command", "query", "override", "final"})
 """The decorators that do not change what a method computes."""
 
 
-def source_digests(cls: type, commands: Iterable[str], types: TypeTable) -> dict[str, bytes]:
+def source_digests(
+    cls: type, commands: Iterable[str], types: TypeTable, pinned: Container[str] | None = None
+) -> dict[str, bytes]:
     """Return a digest of each command, of the methods that commands name, and of each constant, by name.
 
     Constants are the values in the class body, and the global names in capitals that those methods read. Whatever
     has no source or cannot be encoded is left out.
+
+    Args:
+        pinned: The names that commands use, to get the digests that a manifest pins. Those leave out the other
+            values in the class body, and ignore the names of local variables.
     """
-    bases = [
-        base for base in cls.__mro__ if not str(base.__module__).startswith(("pyraft.store", "pyraft.fsm"))
-    ]
+    bases = own_bases(cls)
     constants = [*_class_constants(cls, bases)]
+    if pinned is not None:
+        constants = [each for each in constants if each[0] in pinned or each[0].partition(".")[0] == "schema"]
     forms: defaultdict[str, set[bytes]] = defaultdict(set)  # Several modules may use the same name.
     pending = {*commands, *_HOOKS}
     seen: set[str] = set()
@@ -44,7 +51,12 @@ def source_digests(cls: type, commands: Iterable[str], types: TypeTable) -> dict
         seen.add(name := pending.pop())
         with suppress(Exception):  # A member may be a proxy, which can raise anything.
             if definitions := _definitions(bases, name):
-                forms[name].add(ascii([_canonical(tree) for tree in definitions.values()]).encode())
+                trees = (
+                    definitions.values()
+                    if pinned is None
+                    else map(with_numbered_locals, definitions.values())
+                )
+                forms[name].add(ascii([*map(_canonical, trees)]).encode())
             for function, tree in definitions.items():
                 pending.update(_own_attributes(function, tree))
                 constants += _global_constants(function, tree)
@@ -53,6 +65,13 @@ def source_digests(cls: type, commands: Iterable[str], types: TypeTable) -> dict
             encoded = types.comparable(pack(types.encode(value)))
             forms[name].add(encoded)
     return {name: sha256(b"".join(sorted(forms[name]))).digest()[:8] for name in sorted(forms)}
+
+
+def own_bases(cls: type) -> list[type]:
+    """Return the class and its bases, except pyraft's state machines."""
+    return [
+        base for base in cls.__mro__ if not str(base.__module__).startswith(("pyraft.store", "pyraft.fsm"))
+    ]
 
 
 def _is_standard(module: str | None) -> bool:

@@ -98,7 +98,7 @@ def open_database(
             return
 
         def prepare(copy: sqlite3.Connection) -> None:
-            _settle_version(versions, class_version, warn, copy)
+            _settle_version(versions, class_version, copy)
             check_keys(copy)
 
         with copy_database(path or source, directory, check, prepare) as copy:
@@ -141,9 +141,7 @@ def _broken_keys(copy: sqlite3.Connection) -> Iterator[str]:
                 yield f"{row} of {table!r:.80} references a missing row of {broken[2]!r:.80}"
 
 
-def _settle_version(
-    versions: list[int], stated: int | None, warn: Callable[[str], None], copy: sqlite3.Connection
-) -> None:
+def _settle_version(versions: list[int], stated: int | None, copy: sqlite3.Connection) -> None:
     """Make the copy record one of the class's ``versions``, so that every member loads it as that version."""
     recorded, known = recorded_version(copy), ", ".join(map(str, versions))
     if recorded and stated and recorded != stated:
@@ -152,13 +150,9 @@ def _settle_version(
             f"data yourself, drop the table {METADATA} from the file"
         )
     if not (recorded or stated) and len(versions) > 1:
-        unknown = f"does not record which class version ({known}) its data belongs to"
-        argument = "class_version= (pyraft restore --class-version)"
-        if 1 not in versions:
-            _refuse(f"it {unknown}, and the leader lacks the default, version 1. State it with {argument}")
-        warn(
-            f"the database {unknown}, so it is imported as version 1, and every migration will run on it. If it "
-            f"has a later version, import it again and state that with {argument}"
+        _refuse(  # A guess that is too low would run a migration a second time.
+            f"it does not record which class version ({known}) its data belongs to. State it with class_version= "
+            "(pyraft restore --class-version)"
         )
     version = recorded or stated or versions[0]
     if version not in versions:

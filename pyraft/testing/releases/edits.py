@@ -9,6 +9,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from ...store import Replicated, SqliteFSM, command, encode_call
+from ...store.domain.edits import same_effect_entries
 
 ROW_SCALE = 100
 """A command stores and returns one row: its order's ID times this number, plus the price."""
@@ -82,6 +83,7 @@ class _InMemory(Replicated):
 
     def convert(self, old: Any) -> None:
         setattr(self, self.stored[0], [*old.rows(), MIGRATED])
+        delattr(old, old.stored[0])
 
 
 class _InSqlite(SqliteFSM):
@@ -118,7 +120,10 @@ def build(code: Code) -> tuple[Any, Any, Any]:
         options.update(version=2, previous=build(code.previous)[0], compatible_with=code.compatible_with)
     elif code.is_sqlite:
         body["schema"] = f"CREATE TABLE shop ({', '.join(code.stored)})"
-    return type(base)("Shop", (base,), body, **options), order, size
+    shop = type(base)("Shop", (base,), body, **options)
+    # The author declares every edit harmless, so the release reaches the guards behind that refusal.
+    shop.__same_effect__ = [*same_effect_entries(shop.__pyraft_schema__, code.has_migrate).values()]
+    return shop, order, size
 
 
 def draw_call(rng: Random, code: Code, id: int) -> tuple[bytes, set[str | int], int]:

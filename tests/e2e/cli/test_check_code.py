@@ -15,6 +15,7 @@ from pyraft.store import SqliteFSM
 from pyraft.store.calls import encode_call
 from pyraft.store.domain.machine import manifest_of
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.edits import with_same_effect
 from tests.support.offline_commands import directory_state, pyraft
 from tests.support.ports import free_addresses
 
@@ -39,6 +40,11 @@ class Limited(Shop):
         return self.total
 
 
+@with_same_effect
+class Declared(Limited):
+    pass
+
+
 class StopsLater(Shop):
     @command
     def place(self, units):
@@ -60,6 +66,7 @@ class Extended(Shop):
         self.total, self.notes = 0, []
 
 
+@with_same_effect
 class Lazy(Replicated):
     def __init__(self):
         self.notes = []
@@ -140,6 +147,11 @@ class Refactored(Shop):
     def place(self, units):
         self.total = self.total + units
         return self.total
+
+
+@with_same_effect
+class DeclaredRefactoring(Refactored):
+    pass
 
 
 class Discards(Renamed, version=2, previous=Shop):
@@ -293,10 +305,22 @@ def test_changed_replay_shows_the_command_and_only_its_exception(tmp_path, check
     assert "always refused" not in text and len(text) < 600
 
 
+class Counts(Shop):
+    ids = iter(range(9))
+
+    @command
+    def number(self):
+        return next(self.ids)
+
+
+def test_class_that_a_member_refuses_fails_with_the_same_line(folder, check):
+    assert '`__transient__ = ["ids"]`' in check(folder, "Counts", code=2).err
+
+
 def test_replay_without_a_record_is_not_called_equal(folder, check, tmp_path):
     copy = shutil.copytree(folder, tmp_path / "copy", ignore=shutil.ignore_patterns("outcomes", "fsm.kind"))
 
-    report = check(copy, "Limited").out
+    report = check(copy, "Declared").out
 
     assert "could not be compared" in report
     assert "same outcomes" not in report
@@ -371,12 +395,16 @@ def backups(request, tmp_path_factory):
     [
         (Shop, "Shop --strict", []),
         (Shop, "Migrates --strict", []),
-        (Shop, "Limited", ["warning place"]),
-        (Shop, "Limited --strict", ["failed place"]),
-        (Shop, "Limited --strict --accept place --accept stale", ["accepted place"]),
+        (Shop, "Limited --accept place --accept source", ["failed None"]),
+        (Shop, "Declared --strict", []),
+        (
+            Shop,
+            "Removed --strict --accept lacks:place --accept stale",
+            ["accepted lacks:place", "failed total"],
+        ),
         (Shop, "Removed", ["failed lacks:place", "warning total"]),
         (Shop, "Renamed --accept total --accept place", ["failed None", "failed lacks:place"]),
-        (Shop, "Discards --strict", ["failed total"]),
+        (Shop, "Discards", ["failed None"]),
         (Shop, "FailsToMigrate --accept migrate", ["failed None"]),
         (Shop, "without_source --strict", ["failed place"]),
         (Shop, "undeclared --strict", ["failed types"]),
@@ -394,7 +422,7 @@ def backups(request, tmp_path_factory):
         (
             Table,
             "EditedTable --accept orders",
-            ["accepted orders", "failed by_units", "warning place", "warning schema"],
+            ["accepted orders", "failed None", "failed by_units"],
         ),
     ],
 )
@@ -406,16 +434,17 @@ def test_backup_gets_every_finding_once(backups, check, caplog, kind, arguments,
 
 
 @pytest.mark.slow
-def test_newest_manifest_counts_even_if_it_is_only_in_the_log(tmp_path, check):
+def test_manifest_counts_even_if_it_is_only_in_the_log(tmp_path, check):
     path = run_release(tmp_path / "data", Shop, store=True)
 
     report = check(path, "Refactored", "--strict", "--accept", "stale", code=5).out
-    for text in ("replayed 2 commands", "[--accept place]", "--accept stale matches nothing"):
+    for text in ("replayed 2 commands", '`__same_effect__ = ["place:', "--accept stale matches nothing"):
         assert text in report
 
     run_release(path, Shop, tmp_path / "backup", store=True)
-    run_release(path, Refactored, store=True)
-    assert findings(check(path, "Refactored", "--strict", "--json")) == []
+    run_release(path, DeclaredRefactoring, store=True)
+    for name in "Shop", "DeclaredRefactoring":
+        assert findings(check(path, name, "--strict", "--json")) == []
 
 
 def test_changed_replay_cannot_be_accepted(folder, check):

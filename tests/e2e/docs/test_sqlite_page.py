@@ -24,6 +24,7 @@ START = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 class Notes(PAGE["Notes"]):
+    __transient__ = ("hook_errors",)
     hook_errors = ()
 
     @command

@@ -1,13 +1,16 @@
 """``Client.call_once`` with pydantic models that generate an ID or a time."""
 
+import pickle
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
 import pytest
 
-from pyraft import Client, KeyReusedError, Replicated, command
+from pyraft import Client, KeyReusedError, Log, Replicated, Sessions, command
 from pyraft.server import Server
 from pyraft.store.calls import decode_call, encode_once, encode_once_forms, pack_typed
+from pyraft.store.domain.key_table import REPEAT, REUSED, KnownKey
+from pyraft.store.versions import COMPARED_IDS, raise_version
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_addresses
 
@@ -99,7 +102,9 @@ def test_loaded_model_hides_only_ids_and_times_that_the_first_attempt_has_genera
         assert not matches(first, Order(**first.model_dump() | change))
     assert not matches(first, Order(item="tea", id=uuid4()))
     assert not matches(Order(item="tea", id=KEY), Order(**first.model_dump()))
-    assert matches(first, Order(**first.model_dump() | {"id": KEY}))  # The manual states this limit.
+    assert not matches(
+        first, Order(item="tea", id=KEY, token=KEY.hex)
+    )  # Its audit is new, unlike that of a dump.
 
 
 def test_stored_hashes():
@@ -127,8 +132,9 @@ def test_retry_gets_the_first_result_also_if_an_older_client_has_hashed_the_gene
     ):
         assert client.apply(pack_typed(older)).exception() is None
         assert client.call_once("ann", KEY, Shop.place, resent_order()).result() == 1
-        assert [client.call_once("bob", KEY, Shop.place, Order(item="tea")).result() for _ in "12"] == [2, 2]
-        loaded = Order(**Order(item="tea").model_dump())
+        first, second = Order(item="tea"), Order(item="tea")
+        assert [client.call_once("bob", KEY, Shop.place, each).result() for each in (first, second)] == [2, 2]
+        loaded = Order(**first.model_dump())
         assert client.call_once("bob", KEY, Shop.place, loaded).result() == 2
         for caller in "ann", "bob":
             with pytest.raises(KeyReusedError):
@@ -136,3 +142,62 @@ def test_retry_gets_the_first_result_also_if_an_older_client_has_hashed_the_gene
             with pytest.raises(KeyReusedError):
                 client.call_once(caller, KEY, Shop.place, loaded.model_copy(update={"item": "jam"})).result()
         assert client.call_once("eve", KEY, Shop.place, loaded).result() == 3
+
+
+def send(fsm, value):
+    """Send the forms of a request as a client does, and return "ran", REPEAT or REUSED."""
+    for form in encode_once_forms("ann", KEY, Shop.place, value):
+        try:
+            fsm.apply(Log(2, data=form))
+        except KnownKey as known:
+            if known.kind == REPEAT:
+                return REPEAT
+        else:
+            return "ran"
+    return REUSED
+
+
+def member(version):
+    (fsm := Sessions(Shop())).apply(Log(1, extensions=raise_version(version)))
+    return fsm
+
+
+def from_the_cluster(model):
+    types = Shop.__pyraft_schema__.types
+    return pickle.loads(pickle.dumps(types.decode(types.encode(model), is_result=True)))  # noqa: S301
+
+
+def dumped(model):
+    return type(model).model_validate_json(model.model_dump_json())
+
+
+@pytest.mark.parametrize("version", [COMPARED_IDS - 1, COMPARED_IDS])
+@pytest.mark.parametrize("read", [lambda model: model, from_the_cluster], ids=["new", "stored"])
+def test_honest_retries_are_recognized_under_both_rules_and_across_the_change(version, read):
+    fsm, first = member(version), Order(item="tea")
+    assert send(fsm, read(first)) == "ran"
+    for _ in "12":
+        assert {send(fsm, each) for each in (read(first), dumped(first), from_the_cluster(first))} == {REPEAT}
+        fsm.apply(Log(3, extensions=raise_version(COMPARED_IDS)))
+
+
+@pytest.mark.parametrize("read", [dumped, from_the_cluster])
+@pytest.mark.parametrize(("version", "expected"), [(COMPARED_IDS - 1, REPEAT), (COMPARED_IDS, REUSED)])
+def test_request_with_other_ids_than_the_generated_ones_is_refused_from_version_8(read, version, expected):
+    fsm = member(version)
+    assert [send(fsm, each) for each in (Order(item="tea"), read(Order(item="tea")))] == ["ran", expected]
+    assert send(fsm, Order(item="tea")) == REPEAT
+
+
+def test_two_stored_records_are_different_requests_and_look_unchanged():
+    fsm, orders = member(COMPARED_IDS - 1), [Order(item="tea") for _ in "12"]
+    stored = [*map(from_the_cluster, orders)]
+    assert [send(fsm, each) for each in stored] == ["ran", REUSED]
+    assert stored == orders and repr(stored[0].model_fields_set) == "{'item'}"
+    assert stored[0].model_dump(exclude_unset=True) == {"item": "tea"}
+
+
+def test_stored_record_with_the_hash_of_the_ids():
+    """Every member must compute this from the entry, so it must never change."""
+    send(fsm := member(COMPARED_IDS), resent_order())
+    assert fsm.fsm._replicated.keys.records[15:].hex() == "5eed3afce23bc62a61ecff109e766a"

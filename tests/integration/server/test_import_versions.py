@@ -2,7 +2,6 @@
 
 import io
 import sqlite3
-import warnings
 from contextlib import closing
 
 import pytest
@@ -41,7 +40,7 @@ def path(tmp_path):
         ("meta", "page_size = 65536"),
     ],
 )
-def test_a_class_with_several_versions_defaults_to_version_1(tmp_path, form, pragma, recwarn):
+def test_a_class_with_several_versions_needs_the_version(tmp_path, form, pragma):
     path = database(tmp_path / "prices.db", pragma)
     data = path.read_bytes()
 
@@ -55,17 +54,17 @@ def test_a_class_with_several_versions_defaults_to_version_1(tmp_path, form, pra
         call(server, SqlCents.add_cents, 7)
         with pytest.raises(SnapshotFailedError, match="lacks class version 3"):
             restore(3)
+        with pytest.raises(SnapshotFailedError, match=r"class version \(1, 2\).*class_version="):
+            restore(None)
         assert call(server, SqlCents.cents) == 7
-        for version, cents in ((1, 50_000), (2, 500), (None, 50_000)):
+        for version, cents in ((1, 50_000), (2, 500)):
             restore(version)
             assert call(server, SqlCents.cents) == cents
-            warned = [each.filename for each in recwarn if "class_version=" in str(each.message)]
-            assert warned == ([] if version else [__file__])
     assert path.read_bytes() == data
 
 
 @pytest.mark.parametrize("store", [False, True])
-def test_a_migrated_cluster_imports_version_1_and_warns_each_caller(tmp_path, path, capsys, store):
+def test_a_migrated_cluster_imports_version_1_only_if_that_is_stated(tmp_path, path, capsys, store):
     def assert_migrated_again():
         call(servers[0], SqlCents.add_cents, 1)
         call(servers[1], SqlEuros.add, 1)
@@ -76,19 +75,19 @@ def test_a_migrated_cluster_imports_version_1_and_warns_each_caller(tmp_path, pa
         if store:
             servers[0].client().put("key", b"").result()
         call(servers[0], SqlCents.add_cents, 7)
-        assert cli(servers[0], "restore", path, "--yes") == 0
+        assert cli(servers[0], "restore", path, "--yes") == 1
         assert "--class-version" in capsys.readouterr().err
+        assert cli(servers[0], "restore", path, "--yes", "--class-version", 1) == 0
         assert_migrated_again()
 
-        response = send_http(any_follower(servers), "PUT", "/v1/backup?forward=true", path.read_bytes())
+        response = send_http(
+            any_follower(servers), "PUT", "/v1/backup?forward=true&class_version=1", path.read_bytes()
+        )
         assert response.status == 204
-        assert "class_version=" in response.headers["pyraft-warning"]
         deploy(2, SqlCents, store=store)
         assert_migrated_again()
 
-        with warnings.catch_warnings(record=True, action="error", category=RuntimeWarning) as shown:
-            agreed_leader(servers).raft.restore(path).result()
-        assert any("class_version=" in str(each.message) for each in shown)
+        agreed_leader(servers).raft.restore(path, class_version=1).result()
         assert_migrated_again()
         assert cli(servers[0], "verify") == 0
 

@@ -33,6 +33,7 @@ from pyraft.store.domain import fit
 from pyraft.store.domain.machine import manifest_of
 from pyraft.store.replicated import UpdateNeededError
 from tests.support.deployments import Deployment
+from tests.support.edits import with_same_effect
 from tests.support.gateways import followers
 from tests.support.simulated import QUICK
 
@@ -58,6 +59,7 @@ class Old(Replicated, types=[Enum("Color", "RED"), Flag("Mode", "READ"), OldItem
         self.count = 0
 
 
+@with_same_effect
 class New(Replicated, types=[Color, Mode, Item, Tag, TypeCodec(IPv4Address, str, IPv4Address)]):
     def __init__(self):
         self.count = 0
@@ -269,6 +271,7 @@ def test_member_without_a_parameter_accepts_its_default(route):
         def add(self, item, urgent=False):
             return urgent
 
+    @with_same_effect
     class Narrower(Old):
         @command
         def add(self, item):
@@ -282,26 +285,34 @@ def test_member_without_a_parameter_accepts_its_default(route):
 
 
 def test_inserted_parameter_is_reported_and_a_renamed_one_is_not():
+    @with_same_effect
     class Inserted(Old):
         @command
         def add(self, urgent=False, item=None): ...
 
     class Renamed(Old):
         @command
-        def add(self, thing): ...
+        def add(self, thing):
+            self.count += 1
+            return self.count
 
     with deployed(Old, Inserted, Renamed) as sim:
         assert ["parameter 'item'" in text for text in problems(sim)] == [True, False, False]
 
 
-def test_edited_source_is_advice_until_all_members_agree():
-    with deployed(Old, New, New) as sim:
-        assert problems(sim) == [""] * 3
-        assert [each.name for each in differences(sim.servers[0].fsm)] == ["add"]
-        sim.upgrade(sim.servers[2], New)
-        sim.cluster.run(1)
+def test_undeclared_edit_is_refused_even_after_all_members_have_run_a_declared_one():
+    class Edited(Old):
+        @command
+        def add(self, item): ...
 
-        assert differences(sim.servers[0].fsm) == []
+    with deployed(Old, New, New, New) as sim:
+        sim.cluster.run(6)
+        assert problems(sim) == [""] * 3 and differences(sim.servers[0].fsm) == []
+        snapshot = snapshot_of(sim)
+
+    Sessions(Old()).restore(BytesIO(snapshot))
+    with pytest.raises(UpdateNeededError, match=r"source of 'add' has changed.*__same_effect__"):
+        Sessions(Edited()).restore(BytesIO(snapshot))
 
 
 def with_attributes(**attributes):
@@ -372,14 +383,19 @@ def test_failed_migration_is_no_problem_once_a_restore_has_brought_its_version()
         assert problems(sim) == [""] * 3
 
 
-def test_migration_without_a_version_is_reported_unless_a_subclass_states_one():
+def test_migration_without_a_version_is_refused_unless_a_subclass_states_one():
     class Forgotten(Old):
         def migrate(self, old): ...
 
     class Stated(Forgotten, version=2, previous=Old): ...
 
-    with deployed(Old, Forgotten, Stated) as sim:
-        assert ["version=2" in text for text in problems(sim)] == [True, False, False]
+    with deployed(Old, Stated) as sim:
+        assert problems(sim) == [""] * 3
+        snapshot = snapshot_of(sim)
+
+    with pytest.raises(UpdateNeededError, match=r"source of 'migrate\(\)' has changed"):
+        Sessions(forgotten := Forgotten()).restore(BytesIO(snapshot))
+    assert any("version=2" in each.text for each in differences(forgotten))
 
 
 def test_burst_behind_a_new_command_waits_for_space_as_usual(monkeypatch):
@@ -415,8 +431,8 @@ def test_attribute_that_only_overridden_methods_use_counts_as_renamed():
             Sessions(Renamed()).restore(BytesIO(snapshot_of(sim)))
         without_manifest = sim.cluster.leader().fsm.fsm.snapshot()
 
-    Sessions(renamed := Renamed()).restore(BytesIO(without_manifest))
-    assert [(each.name, each.is_problem) for each in differences(renamed)] == [("count", False)]
+    with pytest.raises(UpdateNeededError, match="hides stored data: 'count'"):
+        Sessions(Renamed()).restore(BytesIO(without_manifest))
 
 
 def test_rollback_of_a_single_member_is_no_divergence():

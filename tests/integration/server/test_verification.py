@@ -13,6 +13,7 @@ from pyraft import ConfigError, Replicated, WrongStateError, command
 from pyraft.cli.main import main
 from pyraft.server import AccessList, Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.edits import with_same_effect
 from tests.support.http_clusters import agreed_leader, running, send_http
 from tests.support.ports import free_ports
 
@@ -76,6 +77,7 @@ def test_a_single_server_has_nothing_to_compare(tmp_path, capsys, monkeypatch):
         assert send_http(server, "GET", "/v1/verify").status == 405
 
 
+@with_same_effect
 class Shouted(Notes):
     @command
     def add(self, note: str):
@@ -119,7 +121,8 @@ def test_a_changed_replay_is_reported_until_it_is_accepted(tmp_path, capsys):
 
         code, text = run("verify", "--accept-replay")
         assert code == 1 and "accepted on n1, n2\n" in text and "no confirmation from n3" in text
-        assert run("verify")[0] == run("status")[0] == 0
+        code, text = run("verify")
+        assert (code, run("status")[0]) == (1, 0) and "the state of n3 was not compared" in text
 
         late = start(stack, tmp_path, Shouted, ["n3"])[0].raft
         assert isinstance(late.read_index(WAIT_TIMEOUT).exception(), WrongStateError | None)

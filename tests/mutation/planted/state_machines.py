@@ -252,7 +252,7 @@ DOMAIN_STATE = Suite(
             "(list, tuple) else sorted",
             "(list, tuple) else list",
         ),
-        ("extra-attributes-lost", "store/domain/values.py", "max(map(len, rows))", "min(map(len, rows))"),
+        ("extra-attributes-lost", "store/domain/values.py", "max(map(len, rows),", "min(map(len, rows),"),
         ("digest-reveals-supplied-default", "store/domain/values.py", " and item != hidden", ""),
     ),
 )

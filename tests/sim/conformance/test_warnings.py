@@ -16,7 +16,7 @@ from pyraft.testing.conformance.warning import _LOGGERS
 
 USER_TESTS = """
 import importlib, itertools, threading
-from pyraft import FSM, FSMSnapshot, Replicated, RetryCache, VersionedFSM
+from pyraft import FSM, FSMSnapshot, RetryCache, VersionedFSM
 from pyraft.logstore import InmemStore, LogStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.testing import check_fsm, check_log_store, check_reads, check_snapshot_store, local_cluster
@@ -50,9 +50,6 @@ class Waits(Plain):
     def restore(self, source):
         with self.lock: pass
 
-class Unlisted(Replicated):
-    retries = RetryCache()
-
 class Minimal(InmemStore):
     get_logs = LogStore.get_logs
 
@@ -72,10 +69,6 @@ def test_restore(monkeypatch):
 def test_three_servers():
     with check_reads(Versioned), local_cluster(Versioned, 3) as rafts:  # a result of Versioned contains
         rafts[0].apply(b"a", forward=True).result(30)
-
-def test_class():
-    with check_reads(Unlisted), local_cluster(Unlisted, 1):  # snapshots omit the RetryCache Unlisted.retries
-        pass
 
 def test_running_server():
     with local_cluster(Plain, 1), check_reads(Plain):  # check_reads does not watch the Plain

@@ -122,6 +122,7 @@ def sqlite_journal_class(version, text_length=1):
     """Like ``journal_class``, but its table has only the runs that returned."""
 
     class Journal(SqliteFSM, types=[DeclinedError]):
+        __transient__ = ("SqliteJournalCluster.witness",)
         schema = (
             "CREATE TABLE runs (position INTEGER PRIMARY KEY, caller, key, size); CREATE TABLE migration (at)"
         )

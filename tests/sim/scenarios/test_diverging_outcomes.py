@@ -109,12 +109,13 @@ def test_type_of_an_exception_is_compared_but_not_its_message():
         story.expect(Divergence("results", (odd.id,), True, index, index))
 
 
-class Tickets(Replicated):
-    serial = itertools.count()
+SERIAL = itertools.count()
 
+
+class Tickets(Replicated):
     @command
     def draw(self):
-        return next(Tickets.serial)
+        return next(SERIAL)
 
 
 @pytest.mark.parametrize("fsm", [Tickets, lambda: Sessions(Tickets())])

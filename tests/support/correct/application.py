@@ -180,6 +180,7 @@ def _migration(old, version):
         else:
             conversions += [f"amount = old.read{position}()", after.code("init"), after.code("add")]
     conversions += [f"amount = {BONUS}", version.sums[0].code("add")]
+    conversions += [each.code("drop") for each in old.sums]
     if version.number % 2:
         return _block("def migrate(self, old)", *lines, *conversions)
     helper = _block("def _convert(self, old)", *conversions)

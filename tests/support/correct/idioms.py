@@ -11,6 +11,7 @@ class Idiom(NamedTuple):
         read: An expression for the sum, which changes nothing. In SQLite, ``db`` is the connection.
         init, body, module: The statements for ``__init__``, the class body and the module.
         carry: The statements with which ``migrate`` copies what the class does not define.
+        drop: Those with which it confirms that it drops a cache.
     """
 
     add: str
@@ -19,6 +20,7 @@ class Idiom(NamedTuple):
     body: str = ""
     module: str = ""
     carry: str = ""
+    drop: str = ""
 
 
 IN_MEMORY = {
@@ -61,12 +63,14 @@ IN_MEMORY = {
         "except AttributeError:\n    self.${x}_cache = sum(self.$x)",
         "getattr(self, '${x}_cache', sum(self.$x))",
         "self.$x = []",
+        drop="del old.${x}_cache",
     ),
     "lazy cache in a helper": Idiom(
         "self._build_$x()\nself.${x}_seen.add(amount)\nself.$x.append(amount)",
         "sum(self.$x)",
         "self.$x = []",
         "def _build_$x(self):\n    if '${x}_seen' not in vars(self):\n        self.${x}_seen = set(self.$x)",
+        drop="del old.${x}_seen",
     ),
     "field of another object": Idiom(
         "line = Line_$x()\nline.$other = amount\nself.${x}_lines.append(line)",

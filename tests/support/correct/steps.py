@@ -13,6 +13,7 @@ from tests.support.clusters import WAIT_TIMEOUT, elect, eventually
 from tests.support.correct.application import BONUS, draw_class_version, draw_edit, source_of
 from tests.support.correct.idioms import SCHEMA
 from tests.support.correct.member import Member
+from tests.support.edits import with_same_effect
 from tests.support.ports import free_ports
 
 _POLL_SECONDS = 0.1
@@ -110,7 +111,8 @@ class Operator:
             db.execute(SCHEMA)
             db.execute("INSERT INTO entries VALUES (?, ?)", (self.release[0].sums[0].x, amount))
         self.sums, self.class_version = Counter({0: amount}), 1
-        self._succeed("restore", path, "--yes", *self.rng.choice([[], ["--class-version", 1]]))
+        is_stated = self.rng.choice([False, True]) or len(self.release) > 1
+        self._succeed("restore", path, "--yes", *["--class-version", 1] * is_stated)
         self._migrate()
 
     def _publish(self, release):
@@ -120,7 +122,17 @@ class Operator:
         path.write_text(source_of(release))
         print(f"{path}: {release[-1]}")
         importlib.invalidate_caches()
-        return importlib.import_module(name)
+        module = importlib.import_module(name)
+        if len(self._modules) > 1:
+            self._declare_edits(module, release, path)
+        return module
+
+    def _declare_edits(self, module, release, path):
+        """Add the lines that a member would print for a new parameter, or for a command that was rolled back."""
+        with path.open("a") as file:
+            for version in release:
+                kind = with_same_effect(getattr(module, f"App{version.number}"))
+                file.write(f"{kind.__name__}.__same_effect__ = {kind.__same_effect__}\n")
 
     def _deploy(self, release):
         module = self._publish(release)

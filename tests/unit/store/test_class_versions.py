@@ -8,10 +8,9 @@ from typing import ClassVar
 import pytest
 
 from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command, command_context
-from pyraft.fsm import capture_digest
+from pyraft.fsm import UpdateNeededError, capture_digest
 from pyraft.store import Sessions, check_command, encode_call, encode_migration, extensions
 from pyraft.store.dispatch import differences
-from pyraft.store.domain.fit import Severity
 from pyraft.testing import check_fsm
 from tests.support.shop import TEA, CompatibleShopV2, Shop, ShopV2
 
@@ -399,7 +398,7 @@ def test_apply_override_of_the_older_version_runs_until_the_migration(inherits):
     assert new.applied == 1 + inherits
 
 
-def test_renamed_attribute_is_restored_with_a_warning_and_a_deleted_one_is_not_new(caplog):
+def test_renamed_attribute_is_refused_and_a_deleted_one_is_not_new():
     class Old(Replicated):
         def __init__(self):
             self.items, self.draft = [1], ""
@@ -412,11 +411,14 @@ def test_renamed_attribute_is_restored_with_a_warning_and_a_deleted_one_is_not_n
         def __init__(self):
             self.rows, self.draft = [], ""
 
-    new = replay(New(), [], replay(Old(), [Log(1, data=encode_call(Old.publish))]).snapshot())
+    snapshot = replay(Old(), [Log(1, data=encode_call(Old.publish))]).snapshot()
+    for fsm in New(), Sessions(New()):
+        with pytest.raises(UpdateNeededError, match=r"hides stored data.*adds \['rows'\].*`items = None`"):
+            fsm.restore(BytesIO(snapshot))
 
-    assert (new.items, [each.severity for each in differences(new)]) == ([1], [Severity.HIDES_DATA])
-    assert "adds ['rows']" in caplog.text
-    assert [each.severity for each in differences(replay(new, [], new.snapshot()))] == [Severity.ADVICE]
+    New.items = None
+    new = replay(New(), [], snapshot)
+    assert (new.items, differences(new)) == ([1], [])
 
 
 @pytest.mark.parametrize("place", [None, command(lambda self, item, required: None)])

@@ -1,4 +1,4 @@
-"""Which migrations a trial refuses because they lose an attribute, and of which it only warns."""
+"""Which migrations are refused because they lose an attribute, and which only cause a warning."""
 
 import runpy
 from textwrap import indent
@@ -6,7 +6,8 @@ from textwrap import indent
 import pytest
 
 from pyraft.log import Log
-from pyraft.store import encode_migration
+from pyraft.store import encode_call, encode_migration
+from pyraft.store.calls import pack_migration
 from pyraft.store.dispatch import try_migration
 from pyraft.store.replicated import UpdateNeededError
 
@@ -36,12 +37,21 @@ class First(Replicated):
     def use(self, order):
         return self.total
 
+    @command
+    def add(self):
+        self.total += 1
+
+    def sum(self):
+        return self.total
+
 class Second(First, version=2, previous=First):
     def __init__(self):
         self.orders = []
 
     def migrate(self, old):
         {migrate}
+
+    add = sum = None
 
     def convert(self, old):
         self.orders = [old.total]
@@ -125,3 +135,38 @@ def test_trial_only_warns_if_the_class_copes_without_the_attribute(create, use):
 @pytest.mark.parametrize(("use", "expected"), [("return self.total", ["total"]), ("return order.total", [])])
 def test_attribute_that_migrate_names_is_reported_only_if_a_method_needs_it(create, migrate, use, expected):
     assert [each.name for each in try_migration(create(use, migrate), 2)] == expected
+
+
+def with_data(shop):
+    shop.apply(Log(1, data=encode_call(type(shop).__base__.add)))
+    return shop
+
+
+@pytest.mark.parametrize(
+    ("use", "migrate"),
+    [*((use, "pass") for use in COPES), ("self.total = 0\nreturn self.total", "self.orders = [old.total]")],
+)
+def test_data_is_never_discarded_unasked(create, use, migrate):
+    shop = with_data(create(use, migrate))
+    for attempt in (
+        lambda: try_migration(shop, 2),
+        lambda: shop.apply(Log(2, data=encode_migration(type(shop)))),
+    ):
+        with pytest.raises(UpdateNeededError, match=r"discards the attribute 'total'.*`del old.total`"):
+            attempt()
+
+
+@pytest.mark.parametrize(
+    "migrate",
+    ["del old.total", "del old.total, old.absent", "self.orders = [old.total]", "self.orders = [old.sum()]"],
+)
+def test_data_may_be_deleted_or_converted(create, migrate):
+    shop = with_data(create("return order.total", migrate))
+    assert try_migration(shop, 2) == []
+    assert shop.apply(Log(2, data=encode_migration(type(shop)))) == 2
+
+
+def test_entry_that_an_earlier_release_has_tried_keeps_its_effect(create):
+    shop = with_data(create("return order.total"))
+    assert shop.apply(Log(2, data=pack_migration(2, 2))) == 2
+    assert not hasattr(shop, "total")

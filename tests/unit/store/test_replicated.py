@@ -414,6 +414,7 @@ class UnusualAttributes(Replicated):
     """A state machine that keeps state in slots and class attributes as well as in ``__dict__``."""
 
     __slots__ = ("slot",)
+    __transient__ = ("cache",)
     of_class, prices, cache = [], {"tea": 2}, {}
 
     def __init__(self):

@@ -136,14 +136,27 @@ PINNED = {
     "statements": "1d2f7c2071018760",
     "texts": "802ef396057ba8bf",
 }
+NUMBERED = {
+    "_Shop__tax": "41fdca3ae22f3a6d",
+    "base": "8fc9c0d669cdbd89",
+    "cached": "6ee72920da989e4c",
+    "cancel": "c69422c98bc8783b",
+    "patterns": "fac1d2e43b6112c2",
+    "place": "283c262a44b2eec1",
+    "price": "4f85bbad3b0b66c0",
+    "rounded": "de348ac57eafb42c",
+    "statements": "41610b4f1abfc440",
+    "texts": "b5dbdbb100472d5b",
+}
+"""The digests that differ once the local variables are numbered. Manifests store these too."""
 
 
 @pytest.fixture
 def digests(tmp_path):
     paths = (tmp_path / f"release{number}.py" for number in count())
 
-    def compute(source):
-        (path := next(paths)).write_text(source + "\nfound = Shop.__pyraft_schema__.sources", "utf-8")
+    def compute(source, kind="sources"):
+        (path := next(paths)).write_text(f"{source}\nfound = Shop.__pyraft_schema__.{kind}", "utf-8")
         return runpy.run_path(str(path), run_name=path.stem)["found"]
 
     return compute
@@ -151,6 +164,32 @@ def digests(tmp_path):
 
 def test_digests_are_the_same_in_every_python_version(digests):
     assert {name: digest.hex() for name, digest in digests(HEADER + SHOP + SYNTAX).items()} == PINNED
+
+
+def test_digests_that_manifests_pin_are_the_same_in_every_python_version(digests):
+    found = digests(HEADER + SHOP + SYNTAX, "pinned_sources")
+    assert {name: digest.hex() for name, digest in found.items() if digest.hex() != PINNED[name]} == NUMBERED
+    assert PINNED.keys() - found.keys() == {"SIZES"}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_same"),
+    [
+        ("return [a for a in a]", "return [c for c in a]", True),
+        ("c = a; return lambda c=c: c + b", "d = a; return lambda e=d: e + b", True),
+        ("def f():\n  nonlocal a\n  a += 1\nf()", "def g():\n  nonlocal a\n  a += 1\ng()", True),
+        ("try: pass\nexcept OSError as c: return c", "try: pass\nexcept OSError as d: return d", True),
+        ("return a - b", "return b - a", False),
+        ("return [a for c in b]", "return [a for a in b]", False),
+        ("c = 1; return locals()", "d = 1; return locals()", False),
+        ("global c; c = 1", "global d; d = 1", False),
+        ("class K: c = 1\nreturn K", "class K: d = 1\nreturn K", False),
+    ],
+)
+def test_pinned_digest_ignores_only_the_names_of_locals(digests, first, second, is_same):
+    head = f"{HEADER}class Shop(Replicated):\n @command\n def place(self, a, b):\n"
+    before, after = (digests(head + indent(body, "  "), "pinned_sources") for body in (first, second))
+    assert (before == after) == is_same
 
 
 @pytest.mark.slow

@@ -95,6 +95,7 @@ class Machine(SqliteFSM):
         CREATE TRIGGER audited AFTER INSERT ON t BEGIN INSERT INTO audit VALUES (new.id, actor()); END;
         CREATE TRIGGER checked AFTER INSERT ON t WHEN new.v = 'forbidden' BEGIN SELECT RAISE(ROLLBACK, 'no'); END;
     """
+    __transient__ = ("actor",)
     actor = None
 
     def configure(self, connection):

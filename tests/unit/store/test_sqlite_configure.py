@@ -26,6 +26,8 @@ class Bookings(SqliteFSM):
         INSERT INTO bookings SELECT date('2024-01-01', i || ' days') FROM n;
     """
 
+    __transient__ = ("temp", "other")
+
     def __init__(self, *statements):
         self.statements = statements
 
@@ -82,24 +84,32 @@ def test_pragma_that_would_write_is_skipped_with_a_warning(tmp_path, caplog, pra
 
 
 @pytest.mark.parametrize("write", ["INSERT INTO rooms VALUES (1)", "ANALYZE", "PRAGMA\nuser_version = 5"])
-def test_write_is_never_committed(tmp_path, caplog, write):
+def test_write_is_never_committed(tmp_path, write):
     with opened(tmp_path) as fsm:
         before = contents(fsm)
     with pytest.raises(ConfigError):
         opened(tmp_path, write)
-    with opened(tmp_path, write, "COMMIT") as fsm:
-        with pytest.raises(sqlite3.IntegrityError):  # This repeats the earlier statements of the transaction.
-            fsm.run("INSERT OR ROLLBACK INTO bookings VALUES ('May 1')")
-        assert "has discarded" in caplog.text
+    with pytest.raises(ConfigError, match="must not change the database"):
+        opened(tmp_path, "BEGIN", write, "COMMIT")
     with opened(tmp_path) as fsm:
         assert contents(fsm) == before
 
 
-@pytest.mark.parametrize("end", ["COMMIT", "end transaction"])
-def test_pragma_after_a_harmless_commit_takes_effect(tmp_path, end):
-    with opened(tmp_path, "PRAGMA user_version", end, "PRAGMA foreign_keys = OFF") as fsm:
+@pytest.mark.parametrize("end", ["COMMIT", "end transaction", COMMIT_IF_OPEN])
+def test_keys_that_a_transaction_may_have_kept_on_are_not_turned_off_silently(tmp_path, end):
+    with pytest.raises(ConfigError, match="turns foreign keys off and manages a transaction"):
+        opened(tmp_path, "-- no keys\nPRAGMA foreign_keys = OFF;", end)
+    with opened(tmp_path, "-- no keys\nPRAGMA foreign_keys = OFF;") as fsm:
         fsm.run("CREATE TABLE guests (room REFERENCES missing)")
         fsm.run("INSERT INTO guests VALUES (1)")
+
+
+def test_write_to_a_new_database_leaves_nothing_behind(tmp_path):
+    with pytest.raises(ConfigError, match="must not change the database"):
+        opened(tmp_path, "CREATE TABLE IF NOT EXISTS early (a)")
+    with opened(tmp_path) as fsm:
+        assert fsm.db.execute("SELECT 1 FROM sqlite_master WHERE name = 'early'").fetchall() == []
+        assert fsm.db.execute("PRAGMA busy_timeout").fetchall() == [(5000,)]
 
 
 def test_own_authorizer_neither_replaces_the_guard_nor_is_lost(tmp_path, monkeypatch):
@@ -177,7 +187,6 @@ def test_readers_load_every_schema_that_the_writer_accepts(tmp_path, monkeypatch
         ["CREATE TEMP VIEW chosen AS SELECT 'blue' AS name"],
         ["CREATE TEMP TABLE chosen (name)", "INSERT INTO chosen VALUES ('blue')"],
         ["ATTACH ':memory:' AS other", "CREATE TABLE other.chosen AS SELECT 'blue' AS name"],
-        ["CREATE TEMP TABLE chosen AS SELECT 'blue' AS name", "CREATE TABLE IF NOT EXISTS rooms (name)"],
         [
             "CREATE TEMP VIEW chosen AS SELECT 'blue' AS name",
             "CREATE TEMP TRIGGER added AFTER INSERT ON main.rooms BEGIN SELECT 1; END",
@@ -197,7 +206,9 @@ def test_temporary_view_does_not_let_a_write_through(tmp_path):
     with opened(tmp_path):
         pass
     writes = ["INSERT INTO rooms VALUES (1)", "COMMIT"] * 2
-    with opened(tmp_path, "CREATE TEMP VIEW one AS SELECT 1", *writes) as fsm:
+    with pytest.raises(ConfigError, match="must not change the database"):
+        opened(tmp_path, "CREATE TEMP VIEW one AS SELECT 1", *writes)
+    with opened(tmp_path) as fsm:
         assert fsm.db.execute("SELECT * FROM rooms").fetchall() == []
 
 

@@ -159,7 +159,9 @@ def test_rows_limit_and_version_are_pinned(opened, limit, tmp_path):
         once(state, key, Bank.add, "", 995)
     state.commit({})
     with connect(tmp_path / "state") as db:
-        rows = dict(db.execute("SELECT * FROM _pyraft_metadata WHERE key NOT IN ('schema', 'version')"))
+        rows = dict(
+            db.execute("SELECT * FROM _pyraft_metadata WHERE key NOT IN ('schema', 'version', 'indexed by')")
+        )
 
     answer, first = pack_answer("x" * 995), -(2**62)  # The answer has 1,000 bytes.
     expected = {first + 1960: answer[960:], first + 2000: answer[:960], first + 2960: answer[960:]}
@@ -178,7 +180,9 @@ def test_forgotten_key_leaves_no_row_behind(opened, limit, tmp_path):
         once(state, key, Bank.add)
     state.commit({})
     with connect(tmp_path / "state") as db:
-        rows = db.execute("SELECT count(*) FROM _pyraft_metadata WHERE key NOT IN ('schema', 'version')")
+        rows = db.execute(
+            "SELECT count(*) FROM _pyraft_metadata WHERE key NOT IN ('schema', 'version', 'indexed by')"
+        )
         assert rows.fetchone() == (2 * 3,)
 
 
@@ -241,7 +245,11 @@ def test_keys_are_not_loaded_into_memory(opened, tmp_path):
     state.commit({b"server's": b"row"})
     state.close()
     assert read_stopped(tmp_path / "state", verify=True) == {b"server's": b"row"}
-    assert read_stopped(tmp_path / "state", verify=False, key_type="text").keys() == {b"schema", b"version"}
+    assert read_stopped(tmp_path / "state", verify=False, key_type="text").keys() == {
+        b"schema",
+        b"version",
+        b"indexed by",
+    }
     assert state.open(str(tmp_path / "state")) == {b"server's": b"row"}
 
 

@@ -1,0 +1,197 @@
+"""Find the data of a ``Replicated`` class that snapshots would omit. See docs/design/state-machines.md.
+
+Such a class is refused at its start if its code shows that, and otherwise at a snapshot. Nothing in this module
+changes the outcome of a command.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Mapping
+from inspect import getattr_static
+from typing import Any
+
+from ...retry_cache.cache import RetryCache
+from ...runtime.introspection import assigned_attributes
+from .markers import listed_names
+from .mutability import Outline, changing_type, is_deeply_constant, is_modified, unshared
+from .schema import Schema
+from .values import is_pydantic, is_record_type, stored_names
+from .writes import Place, Writes, assigned_names, members_of
+
+REMEDY = "give it a supported type, set it in __init__ or declare it in its model, and use it through self"
+
+_SET_BY_PYTHON = frozenset({"_abc_impl", "_is_protocol", "_is_runtime_protocol"})
+_THROUGH_CLASS = "is changed through the class"
+
+
+def _class_data(cls: type) -> dict[str, Any]:
+    """Return the attributes in the bodies of the class and its bases, except methods and other descriptors."""
+    return {
+        name: value
+        for name, value in dict(reversed(members_of(cls))).items()
+        if not name.startswith("__") and name not in _SET_BY_PYTHON
+        if not hasattr(type(value), "__get__") and not hasattr(type(value), "__set__")
+    }
+
+
+def _is_within_reach(schema: Schema, name: str) -> bool:
+    """Return whether a command may use an attribute. Anything else is not state, such as a cache of the queries."""
+    return name in schema.named_by_commands or schema.writes.is_incomplete
+
+
+def _is_used_through_class(schema: Schema, name: str) -> bool:
+    return Place(schema.cls, name) in schema.all_writes.used
+
+
+def unkept_data(
+    schema: Schema, tracked: Collection[str], initial: Collection[str], shadowing: Mapping[str, Any]
+) -> dict[str, str]:
+    """Describe, by name, where commands can keep data that snapshots omit.
+
+    Args:
+        tracked: The class attributes that snapshots store once they have changed.
+        initial: The attributes of a new instance that snapshots store.
+        shadowing: The unsupported values that the instance has under the name of a method.
+    """
+    cls, writes = schema.cls, schema.writes
+    found = changed_through_class(writes)
+    for name, value in {**_class_data(cls), **shadowing}.items():
+        is_through_class = _is_used_through_class(schema, name)
+        if name in found or (name in initial and not is_through_class) or not _is_within_reach(schema, name):
+            continue
+        is_changed = name not in initial and is_modified(writes, Place(None, name), value)
+        if name in tracked:
+            if is_changed and is_through_class:
+                found[name] = "is changed through self, but also used through the class"
+        elif not is_changed and name in shadowing and callable(value):
+            continue  # It wraps the method.
+        elif kind := type(value) if is_changed else changing_type(value):
+            found[name] = f"holds a {kind.__name__} that can change, and that a snapshot does not store"
+            if kind is RetryCache:
+                found[name] += (
+                    " without types=[RetryCache], for which existing data needs a new class version"
+                )
+    for kind in filter(is_record_type, schema.types.names):
+        names = {name for name, _ in members_of(kind)} & schema.named_by_commands
+        found |= changed_through_class(Writes(kind, sorted(names)), cls)
+    return found | dict.fromkeys(_undeclared_attributes(schema), "is not declared as a private attribute")
+
+
+def changed_through_class(writes: Writes, machine: type | None = None) -> dict[str, str]:
+    """Describe the attributes that the code changes as in ``Shop.name``, by the names that ``machine`` has for them."""
+    found = {}
+    for place in {*writes.assigned, *writes.modified, *writes.calls}:
+        if (owner := place.owner) is None:
+            continue
+        if place in writes.assigned or is_modified(writes, place, getattr_static(owner, place.name, None)):
+            is_own = owner in (machine or writes.cls).__mro__
+            found[place.name if is_own else f"{owner.__name__}.{place.name}"] = _THROUGH_CLASS
+    return found
+
+
+def _undeclared_attributes(schema: Schema) -> set[str]:
+    """Return the private attributes that pydantic models get without declaring them, as in "Coupon._used"."""
+    records = [*filter(is_record_type, schema.types.names)]
+    models = [*filter(is_pydantic, records)]
+    from_commands: set[str] = set()
+    if (
+        models and models == records
+    ):  # A dataclass keeps any attribute, and the code does not show which gets it.
+        from_commands = assigned_names(schema.cls, schema.named_by_commands)
+        from_commands -= {name for model in models for name in stored_names(model)}
+    return {
+        f"{model.__name__}.{name}"
+        for model in models
+        for name in {*from_commands, *assigned_attributes(member for _, member in members_of(model))[0]}
+        if name.startswith("_") and not name.startswith("__")
+        if name not in stored_names(model) and not isinstance(getattr_static(model, name, None), property)
+        if not is_transient(schema.cls, model, name)
+        if name in from_commands or Place(None, name) in Writes(model, dict(members_of(model))).assigned
+    }
+
+
+def is_transient(cls: type, record: type, name: str) -> bool:
+    """Return whether ``cls`` lists the attribute ``name`` of ``record``, or of one of its bases, as transient."""
+    return not listed_names(cls).isdisjoint(f"{base.__name__}.{name}" for base in record.__mro__)
+
+
+def modified_class_data(schema: Schema, tracked: Collection[str]) -> set[str]:
+    """Return those of the class attributes ``tracked`` that commands evidently change in place through ``self``."""
+    values = _class_data(schema.cls)
+    return {
+        name
+        for name in values.keys() & tracked
+        if is_modified(schema.writes, Place(None, name), values[name])
+    }
+
+
+def names_to_copy(schema: Schema, modified: Collection[str], initial: Mapping[str, Any]) -> set[str]:
+    """Return those of the ``modified_class_data`` of which each server in a process needs its own copy.
+
+    A copy must not change what a command sees, so no code may reach the original in another way.
+    """
+    names = [
+        name
+        for name in modified
+        if name not in initial and not _is_used_through_class(schema, name)
+        if Place(None, name) not in schema.writes.deleted
+    ]
+    if not names or not schema.named_by_commands.isdisjoint({"vars", "__dict__"}):
+        return set()
+    modules = (sys.modules.get(base.__module__) for base in schema.cls.__mro__)
+    outside = [value for module in modules if module for value in vars(module).copy().values()]
+    return unshared({**_class_data(schema.cls), **initial}, names, outside)
+
+
+class Watch:
+    """The values that the snapshots of one object omit, as they were before its first command."""
+
+    def __init__(self, schema: Schema, copied: Collection[str], shadowing: Mapping[str, Any]) -> None:
+        """Record the class attributes except those in ``copied``, and the values in ``shadowing``."""
+        self._schema, self._transient = schema, listed_names(schema.cls)
+        self._class = {name: Outline(value) for name, value in self._watched().items() if name not in copied}
+        self._shadowing = {name: Outline(value) for name, value in shadowing.items()}
+
+    def _watched(self) -> dict[str, Any]:
+        return {
+            name: value
+            for name, value in _class_data(self._schema.cls).items()
+            if name not in self._transient and _is_within_reach(self._schema, name)
+        }
+
+    def changed(
+        self, tracked: Collection[str], stored: Collection[str], shadowing: Mapping[str, Any]
+    ) -> list[str]:
+        """Return the names of the values that have changed, although a restore would not repeat that.
+
+        Args:
+            tracked: The class attributes that could be stored at the start.
+            stored: Those of them that can still be stored.
+            shadowing: As for ``unkept_data``.
+        """
+        schema, writes, found = self._schema, self._schema.writes, set()
+        for name, value in self._watched().items():
+            outline = self._class.get(name)
+            if name in tracked and name not in stored and is_modified(writes, Place(None, name), value):
+                found.add(name)
+            elif name in stored and not _is_used_through_class(schema, name):
+                continue  # A restore puts it on the instance, where the class would not find it.
+            elif outline is None or outline.value is not value:
+                # A command that replaces it has been refused at the start, so the program has configured its class.
+                self._class[name] = Outline(value)
+            elif not outline.matches(value):
+                found.add(name)
+        for name in {*shadowing, *self._shadowing} - self._transient:
+            outline, value = self._shadowing.get(name), shadowing.get(name)
+            is_assigned = Place(None, name) in writes.assigned
+            is_wrapper = callable(value) and not is_record_type(type(value))
+            if not is_assigned and (is_wrapper or is_deeply_constant(value)):
+                continue  # A tracer or a test has wrapped a method.
+            if name in shadowing and (
+                outline is None
+                or not outline.matches(value)
+                or (callable(value) and outline.value is not value)
+            ):
+                found.add(name)
+        return sorted(found)

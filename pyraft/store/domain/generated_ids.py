@@ -1,0 +1,75 @@
+"""The IDs and times that pydantic has generated in a request of ``call_once``.
+
+Members apply ``COMPARED_IDS`` with these functions, so their results must never change, or depend on a class.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from hashlib import sha256
+from typing import Any
+
+from ..codec import pack
+
+UNSET = "(unset)"
+"""The key under which an encoded record lists the fields that were not given, and the positions of its defaults."""
+
+_UUID = re.compile(r"(urn:uuid:)?\{?(-*[0-9a-fA-F]){32}\}?")
+
+
+class StoredFields(set[str]):
+    """The ``model_fields_set`` of a model from the cluster, whose generated fields identify a stored record.
+
+    An application's pickles name this class, so it must stay importable from this module.
+    """
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return repr({*self})
+
+
+def is_id_or_time(plain: Any) -> bool:
+    """Return whether an encoded value is a UUID, the text of a UUID, or a datetime."""
+    if type(plain) is str:
+        return len(plain) <= 64 and _UUID.fullmatch(plain) is not None
+    return type(plain) is dict and len(plain) == 1 and ("$UUID" in plain or "$datetime" in plain)
+
+
+def records_in(plain: Any) -> Iterator[tuple[dict[Any, Any], list[Any]]]:
+    """Yield the fields of each record in an encoded value, with its list ``UNSET``."""
+    pending = [plain]
+    while pending:
+        if type(item := pending.pop()) is list:
+            pending += item
+        elif type(item) is dict:
+            pending += item.values()
+            for tag, content in item.items() if len(item) == 1 else ():
+                if type(content) is dict and type(tag) is str and tag.startswith("$") and tag != "$dict":
+                    marks = content.get(UNSET)
+                    yield content, marks if type(marks) is list else []
+
+
+def _ids_and_times(arguments: list[Any]) -> Iterator[tuple[Any, Any, bool]]:
+    """Yield the name and the value of each such field that is not at its default, and whether it was generated."""
+    for content, marks in records_in(arguments):
+        for position, (name, item) in enumerate(content.items()):
+            if is_id_or_time(item) and position not in marks:
+                yield name, item, name in marks
+
+
+def generates_ids(arguments: list[Any]) -> bool:
+    """Return whether a record among the encoded arguments has generated an ID or a time."""
+    return any(is_generated for _, _, is_generated in _ids_and_times(arguments))
+
+
+def hash_of_ids(arguments: list[Any]) -> bytes:
+    """Return a hash of the IDs and times in the records among the encoded arguments."""
+    parts = []
+    for name, item, _ in _ids_and_times(arguments):
+        value = item if type(item) is str else next(iter(item.values()))
+        parts.append(
+            pack([name, value[:1] if type(value) is list else value])
+        )  # A dump in JSON loses the zone.
+    return sha256(b"".join(sorted(parts))).digest()

@@ -1,0 +1,43 @@
+"""Collect what the encoders write into a snapshot although a restore would not reproduce it.
+
+The encoders cannot raise for such a value, because they also encode calls, results and digests, whose bytes and
+errors must never change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+
+class Losses:
+    """The findings for one snapshot.
+
+    Attributes:
+        first: The description of the first loss, or an empty string.
+        check_omitted: Called with a type, the name of an attribute that is left out, and the records that have it.
+    """
+
+    def __init__(self, check_omitted: Callable[[type, str, Iterable[Any]], None]) -> None:
+        self.first = ""
+        self.check_omitted = check_omitted
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Receive the losses of the encoders that run during the block."""
+        token = current_losses.set(self)
+        try:
+            yield
+        finally:
+            current_losses.reset(token)
+
+
+current_losses: ContextVar[Losses | None] = ContextVar("pyraft_losses", default=None)
+
+
+def note_loss(text: str) -> None:
+    """Fail the snapshot that is being encoded, if there is one."""
+    if (losses := current_losses.get()) is not None:
+        losses.first = losses.first or text

@@ -1,0 +1,58 @@
+"""The lists ``__transient__`` and ``__same_effect__`` in the body of a class, and the errors that ask for them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+
+from ...fsm import UpdateNeededError
+
+TRANSIENT, SAME_EFFECT = "__transient__", "__same_effect__"
+
+
+def listed_names(cls: type, marker: str = TRANSIENT) -> set[str]:
+    """Return what the class and its bases list under ``marker``, or raise UpdateNeededError if it is malformed."""
+    found: set[str] = set()
+    for base in cls.__mro__:
+        value = vars(base).get(marker, ())
+        names = [value] if isinstance(value, str) else value
+        if not isinstance(names, list | tuple | set | frozenset) or any(
+            type(each) is not str for each in names
+        ):
+            raise UpdateNeededError(f"{base.__name__}.{marker} must be a list of strings, got {value!r:.80}")
+        found.update(names)
+    return found
+
+
+def marker_line(marker: str, names: Iterable[str]) -> str:
+    """Return the line for a class body, in backticks."""
+    return f"`{marker} = {json.dumps(sorted({*names}), ensure_ascii=False)}`"
+
+
+def transient_advice(cls: type, names: Iterable[str], remedy: str) -> str:
+    """Say how to keep the data in ``names``, and how to declare that it is not state."""
+    line = marker_line(TRANSIENT, {*names, *listed_names(cls)})
+    return (
+        f"If that is state, {remedy}. If it is only a constant, a cache or a resource, put {line} in the body of "
+        f"{cls.__module__}.{cls.__name__}"
+    )
+
+
+def refuse_unless_transient(findings: Mapping[type, Mapping[str, str]], remedy: str) -> None:
+    """Raise one UpdateNeededError for all data that a restart would reset, so that one edit is enough.
+
+    Args:
+        findings: For each class version, oldest first, the reason for each name.
+    """
+    texts: list[str] = []
+    reported: dict[type, list[str]] = {}
+    for cls, reasons in findings.items():
+        inherited = {name for base in cls.__mro__ for name in reported.get(base, ())}
+        if names := sorted(reasons.keys() - listed_names(cls) - inherited):
+            reported[cls] = names
+            described = "; ".join(f"{name} {reasons[name]}" for name in names)
+            texts.append(
+                f"a restart would reset data of {cls.__name__}: {described}. {transient_advice(cls, names, remedy)}"
+            )
+    if texts:
+        raise UpdateNeededError(". Also, ".join(texts))

@@ -1,0 +1,314 @@
+"""Find what the methods of a class evidently change.
+
+This reads the source, and misses a change in code that it cannot follow. The result may refuse a class, but must
+never decide the outcome of a log entry.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from ...runtime.introspection import is_library, mentioned_names
+from .sources import _definitions, _fields, _functions, _global_value, _is_standard, _parse, _walk, own_bases
+
+_CHANGING_METHODS = frozenset(
+    {
+        "add",
+        "append",
+        "appendleft",
+        "clear",
+        "discard",
+        "extend",
+        "extendleft",
+        "insert",
+        "move_to_end",
+        "once",
+    }
+    | {"pop", "popitem", "popleft", "remove", "reverse", "rotate", "setdefault", "sort", "subtract", "update"}
+    | {"difference_update", "intersection_update", "symmetric_difference_update", "__setitem__", "__next__"}
+)
+_CHANGING_FUNCTIONS = frozenset(
+    {"heapify", "heappop", "heappush", "heappushpop", "heapreplace", "insort", "insort_left", "insort_right"}
+    | {"next", "shuffle"}
+)
+"""These change their first argument."""
+_LOOKUPS = frozenset({"get", "items", "setdefault", "values"})
+"""The methods of a container that return its content rather than a copy."""
+
+
+class Place(NamedTuple):
+    """An attribute of the class ``owner``, or of the instance if that is None. Without a name, it is the owner."""
+
+    owner: type | None
+    name: str = ""
+
+
+_SELF = Place(None)
+_Names = dict[str, Place | None]
+
+
+class Writes:
+    """What some methods change, together with the methods and functions that they call.
+
+    Attributes:
+        assigned: The places that they assign or delete.
+        deleted: Those that they delete.
+        modified: Those whose value, or something inside it, they change in place.
+        calls: The names of the methods that they call on each place, or on something inside it.
+        used: All places that they name.
+        is_incomplete: Whether they hand ``self`` or its class to code that was not searched.
+    """
+
+    def __init__(self, cls: type, methods: Iterable[str]) -> None:
+        self.assigned: set[Place] = set()
+        self.deleted: set[Place] = set()
+        self.modified: set[Place] = set()
+        self.calls: defaultdict[Place, set[str]] = defaultdict(set)
+        self.used: set[Place] = set()
+        self.is_incomplete = False
+        self.cls, self._bases = cls, application_bases(cls)
+        self._definitions: dict[str, dict[Any, ast.AST]] = {}
+        self._results: dict[object, Place | None] = {}
+        for name in methods:
+            self.call_method(name, [], {})
+
+    def call_method(self, name: str, arguments: list[Place | None], keywords: _Names) -> Place | None:
+        """Search a method or property of the class, if there is one, and return the place that it returns."""
+        if name not in self._definitions:
+            self._definitions[name] = {}
+            try:
+                self._definitions[name] = _definitions(self._bases, name)
+            except Exception:  # It may have no source, or be a proxy, which can raise anything.
+                self.is_incomplete = True
+        member = inspect.getattr_static(self.cls, name, None)
+        receiver: list[Place | None] = [Place(self.cls) if type(member) is classmethod else _SELF]
+        arguments = arguments if type(member) is staticmethod else receiver + arguments
+        definitions = self._definitions[name].items()
+        results = [self.call_function(function, arguments, keywords, tree) for function, tree in definitions]
+        return next(filter(None, results), None)
+
+    def call_function(
+        self, function: Any, arguments: list[Place | None], keywords: _Names, tree: ast.AST | None = None
+    ) -> Place | None:
+        """Search a function of the application, and return the place that it returns."""
+        code = function.__code__
+        names = dict(zip(code.co_varnames[: code.co_argcount], arguments, strict=False)) | keywords
+        key = function, frozenset(item for item in names.items() if item[1])
+        if key not in self._results:
+            self._results[key] = None  # It may call itself.
+            search = _Search(self, function, names)
+            try:
+                search.visit(tree or _parse(function))
+            except Exception:  # It may have no source, or be nested too deeply.
+                self.is_incomplete = True
+            self._results[key] = search.result
+        return self._results[key]
+
+
+class _Search:
+    """One pass through a function, in the order of its text, which tracks the places that its variables refer to."""
+
+    def __init__(self, writes: Writes, function: Any, names: _Names) -> None:
+        self._writes, self._function, self._names = writes, function, names
+        self.result: Place | None = None
+
+    def visit(self, node: Any) -> Place | None:
+        """Record the effects of a node, and return the attribute that its value is, or lies in."""
+        place = self._evaluate(node)
+        if place is None or place.name:
+            return place
+        self._writes.is_incomplete |= place.owner in (None, self._writes.cls)
+        return None
+
+    def _evaluate(self, node: Any) -> Place | None:
+        match node:
+            case ast.Name(name):
+                return self._names[name] if name in self._names else self._class(self._value(node))
+            case ast.Attribute(value, name):
+                return self._attribute(self._evaluate(value), name) or self._class(self._value(node))
+            case ast.Subscript(value, index):
+                self.visit(index)
+                place = self.visit(value)
+                return None if isinstance(index, ast.Slice) else place
+            case ast.Call():
+                return self._call(node)
+            case ast.Assign(targets, value):
+                self._assign(targets, self.visit(value))
+            case ast.AnnAssign(target, _, ast.expr() as value) | ast.NamedExpr(target, value):
+                self._assign([target], place := self.visit(value))
+                return place
+            case ast.AugAssign(ast.Attribute() | ast.Subscript() as target, _, value):
+                self.visit(value)
+                self._modify(self.visit(target))
+                self._assign([target], None)
+            case ast.Delete(targets):
+                self._assign(targets, None, is_deletion=True)
+            case ast.For(target, items) | ast.comprehension(target, items):
+                self._assign([target], self.visit(items))
+                self.visit([value for key, value in _fields(node).items() if key not in ("target", "iter")])
+            case ast.Return(value):
+                self.result = self.visit(value) or self.result
+            case ast.AST():
+                fields = _fields(node)
+                self.visit([fields.pop("generators", None), *fields.values()])
+            case list():
+                for item in node:
+                    self.visit(item)
+        return None
+
+    def _value(self, node: ast.AST) -> Any:
+        code = self._function.__code__
+        if isinstance(node, ast.Name) and node.id in (*code.co_varnames, *code.co_cellvars):
+            return ...
+        if isinstance(node, ast.Name) and node.id in code.co_freevars:
+            with suppress(ValueError):  # The cell is empty.
+                return self._function.__closure__[code.co_freevars.index(node.id)].cell_contents
+        return _global_value(self._function, node)
+
+    def _class(self, value: Any) -> Place | None:
+        if not issubclass(type(value), type) or is_library(str(value.__module__)):
+            return None
+        cls = self._writes.cls
+        return Place(cls if value in cls.__mro__ or cls in value.__mro__ else value)
+
+    def _attribute(self, outer: Place | None, name: str) -> Place | None:
+        if outer is None or outer.name:
+            return outer
+        if name == "__class__":
+            return Place(self._writes.cls)
+        self._writes.is_incomplete |= name == "__dict__"
+        self._writes.used.add(place := Place(outer.owner, self._mangled(name)))
+        if outer.owner not in (None, self._writes.cls):
+            return place
+        return self._writes.call_method(place.name, [], {}) or place
+
+    def _mangled(self, name: str) -> str:
+        scopes = self._function.__code__.co_qualname.split(".")
+        is_private = name.startswith("__") and not name.endswith("__") and len(scopes) > 1
+        return f"_{scopes[-2].lstrip('_')}{name}" if is_private else name
+
+    def _assign(self, targets: list[ast.expr], value: Place | None, is_deletion: bool = False) -> None:
+        for target in targets:
+            match target:
+                case ast.Name(name):
+                    self._names[name] = value
+                case ast.Tuple(items) | ast.List(items):
+                    self._assign(items, value, is_deletion)
+                case ast.Subscript(outer, index):
+                    self.visit(index)
+                    self._modify(self.visit(outer))
+                case ast.Attribute(outer, name):
+                    self._set(self._evaluate(outer), name, is_deletion)
+
+    def _set(self, outer: Place | None, name: str, is_deletion: bool) -> None:
+        if outer is None or outer.name:
+            self._modify(outer)
+            return
+        self._attribute(outer, name)  # It may have a setter.
+        self._writes.assigned.add(place := Place(outer.owner, self._mangled(name)))
+        if is_deletion:
+            self._writes.deleted.add(place)
+
+    def _modify(self, place: Place | None) -> None:
+        if place is not None and place.name:
+            self._writes.modified.add(place)
+
+    def _call(self, node: ast.Call) -> Place | None:
+        writes = self._writes
+        match node:
+            case ast.Call(ast.Name("super")):
+                return _SELF
+            case ast.Call(ast.Name("type"), [value]):
+                return Place(writes.cls) if self._evaluate(value) == _SELF else None
+            case ast.Call(ast.Name("getattr" | "hasattr"), [value, ast.Constant(str(name)), *rest]):
+                self.visit(rest)
+                return self._attribute(self._evaluate(value), name)
+            case ast.Call(ast.Name("setattr" | "delattr" as verb), [value, ast.Constant(str(name)), *rest]):
+                self.visit(rest)
+                self._set(self._evaluate(value), name, verb == "delattr")
+                return None
+        arguments = [self._evaluate(each) for each in node.args]
+        keywords = {each.arg or "": self._evaluate(each.value) for each in node.keywords}
+        for function in filter(self._is_in_same_project, _functions_of(self._value(node.func))):
+            return writes.call_function(function, arguments, keywords)
+        outer, name = None, getattr(node.func, "attr", getattr(node.func, "id", ""))
+        if isinstance(node.func, ast.Attribute):
+            outer = self._evaluate(node.func.value)
+        elif (called := self._evaluate(node.func)) is not None and called.name:
+            writes.calls[called].add("__call__")
+        if outer in (_SELF, Place(writes.cls)):
+            if (called := self._attribute(outer, name)) is not None:
+                writes.calls[called].add("__call__")
+            return writes.call_method(self._mangled(name), arguments, keywords)
+        writes.is_incomplete |= not {_SELF, Place(writes.cls)}.isdisjoint([*arguments, *keywords.values()])
+        if name in _CHANGING_FUNCTIONS and arguments:
+            self._modify(arguments[0])
+        if outer is None or not outer.name:
+            return None
+        writes.calls[outer].add(name)
+        return outer if name in _LOOKUPS else None
+
+    def _is_in_same_project(self, function: Any) -> bool:
+        """Return whether a function is worth searching. Another installed package cannot name the caller's class."""
+        package, own = (str(each.__module__).partition(".")[0] for each in (function, self._function))
+        return package == own or not (is_library(package) or "-packages" in function.__code__.co_filename)
+
+
+def _functions_of(value: Any) -> list[Any]:
+    with suppress(Exception):  # A proxy can raise anything.
+        return [] if issubclass(type(value), type) else _functions(value)
+    return []
+
+
+def changes_container(methods: Iterable[str]) -> bool:
+    """Return whether one of these methods changes a container of the standard library."""
+    return not _CHANGING_METHODS.isdisjoint(methods)
+
+
+def application_bases(cls: type) -> list[type]:
+    """Return the class and its bases, except those of pyraft, pydantic and the standard library."""
+    return [
+        base
+        for base in own_bases(cls)
+        if not str(base.__module__).startswith("pydantic.") and not _is_standard(base.__module__)
+    ]
+
+
+def members_of(cls: type) -> list[tuple[str, Any]]:
+    """Return the name and value of everything in the bodies of the ``application_bases``, nearest first."""
+    return [
+        item for base in application_bases(cls) for item in vars(base).copy().items() if type(item[0]) is str
+    ]
+
+
+def reached_names(classes: Iterable[type], methods: Iterable[str]) -> set[str]:
+    """Return the names in the code of ``methods``, and in the members of ``classes`` that have such a name."""
+    members = [item for cls in classes for item in members_of(cls)]
+    found: set[str] = set()
+    pending = {*methods}
+    while pending:
+        found |= pending
+        code = [
+            each for name, member in members if name in pending for each in (member, *_functions_of(member))
+        ]
+        pending = mentioned_names(code) - found
+    return found
+
+
+def assigned_names(cls: type, methods: Iterable[str]) -> set[str]:
+    """Return the attributes that these methods assign on other objects than their own."""
+    found: set[str] = set()
+    for name in methods:
+        with suppress(Exception):  # It may have no source.
+            for function, tree in _definitions(application_bases(cls), name).items():
+                own = (*function.__code__.co_varnames[:1], *(base.__name__ for base in cls.__mro__))
+                for node in _walk(tree):
+                    match node:
+                        case ast.Attribute(value, attribute, ast.Store()) if ast.unparse(value) not in own:
+                            found.add(attribute)
+    return found

@@ -1,0 +1,41 @@
+"""Find what a ``SqliteFSM`` keeps outside its database, where a restart would reset it on one member alone."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from inspect import getattr_static
+from typing import Any
+
+from ..domain.class_body import changed_through_class
+from ..domain.mutability import is_modified, is_sequence_source
+from ..domain.writes import changes_container
+from .statements import quote
+
+REMEDY = "keep it in a table that the schema or a migration creates"
+
+
+def changed_attributes(fsm: Any) -> dict[str, str]:
+    """Describe, by name, the attributes of one class version that its commands evidently change."""
+    writes = fsm.__pyraft_schema__.writes
+    found = changed_through_class(writes)
+    for place in {*writes.assigned, *writes.modified, *writes.calls}:
+        value, called = getattr_static(fsm, place.name, None), writes.calls.get(place, ())
+        if place.owner is not None or place.name == "db" or isinstance(value, property):
+            continue
+        if value is None:  # It gets its value later.
+            is_changed = place in writes.modified or changes_container(called)
+        else:
+            is_changed = is_modified(writes, place, value) or (is_sequence_source(value) and bool(called))
+        if is_changed or place in writes.assigned:
+            found[place.name] = "is changed by a command"
+    return found
+
+
+def other_objects(cursor: sqlite3.Cursor) -> Iterator[tuple[str, str, str]]:
+    """Yield the database, the kind and the definition of everything in the temporary and attached databases."""
+    # Reading the temporary database would create it, and every later transaction would have to lock it.
+    for _, database, _ in cursor.execute("PRAGMA database_list").fetchall():
+        if database not in ("main", "_pyraft"):
+            rows = cursor.execute(f"SELECT type, sql FROM {quote(database)}.sqlite_master ORDER BY name")  # noqa: S608
+            yield from ((database, kind, sql) for kind, sql in rows.fetchall())

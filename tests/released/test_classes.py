@@ -1,0 +1,100 @@
+"""The previous release and this one apply the same ``Replicated`` and ``SqliteFSM`` classes alike."""
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from pyraft.store.versions import COMPARED_IDS
+from tests.support import class_shapes
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.ports import free_addresses
+from tests.support.project import PROJECT, environment
+from tests.support.releases import PREVIOUS, code_of
+
+pytestmark = pytest.mark.slow
+
+IDS = ("n1", "n2", "n3")
+SEEDS = 150
+
+
+@pytest.mark.version_dependent
+def test_generated_classes_have_the_same_outcomes_and_under_one_label_the_same_digest():
+    command = [sys.executable, "-P", class_shapes.__file__, str(SEEDS)]
+    earlier = json.loads(subprocess.check_output(command, env=environment(PYTHONPATH=str(code_of(PREVIOUS)))))
+    compared = 0
+    for seed, old in enumerate(earlier):
+        if old is not None and (new := class_shapes.describe(seed)) is not None:
+            assert new[0] == old[0], seed
+            assert new[1] != old[1] or new[2] == old[2], seed
+            compared += 1
+    assert compared > SEEDS // 3
+
+
+class Cluster:
+    def __init__(self, root, kind, host, stack):
+        self.root, self.arguments, self.stack = root, [kind, host], stack
+        self.members, self.processes = dict(zip(IDS, free_addresses(3), strict=True)), {}
+
+    def start(self, id, code, **variables):
+        if old := self.processes.get(id):
+            old.kill()
+            old.wait(WAIT_TIMEOUT)
+        program = Path(__file__).with_name("writing_member.py")
+        process = subprocess.Popen(
+            [sys.executable, "-P", program, *self.arguments, id, self.root, json.dumps(self.members)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=environment(PYTHONPATH=str(code), **variables),
+        )
+        self.processes[id] = self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+
+    def acknowledged(self, id):
+        path = self.root / f"{id}.acknowledged"
+        return path.read_text().split() if path.exists() else []
+
+    def view(self, id):
+        print(file=self.processes[id].stdin, flush=True)
+        return json.loads(self.processes[id].stdout.readline())
+
+    def check(self, id):
+        """Wait until a member has written again and equals the others, and return the cluster version."""
+        before = len(self.acknowledged(id))
+        eventually(lambda: len(self.acknowledged(id)) > before, f"{id} writes")
+        expected, views = {name for each in IDS for name in self.acknowledged(each)}, {}
+
+        def is_compared(each):
+            views[each] = view = self.view(each)
+            return view is not None and len(view["digests"]) == 3
+
+        for each in IDS:
+            eventually(lambda each=each: is_compared(each), f"{each} compares all members")
+            assert len({*views[each]["digests"]}) == 1
+            assert expected <= {*views[each]["names"]} and max(Counter(views[each]["names"]).values()) == 1
+        return views[id]["version"]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("host", ["Server", "Raft.open"])
+@pytest.mark.parametrize("kind", ["InMemory", "InSqlite"])
+def test_upgrade_under_writes_rollback_and_the_next_cluster_version(tmp_path, kind, host):
+    old = code_of(PREVIOUS)
+    with ExitStack() as stack:
+        cluster = Cluster(tmp_path, kind, host, stack)
+        for id in IDS:
+            cluster.start(id, old)
+        first = cluster.check("n1")
+        for id, code in [*((id, PROJECT) for id in IDS), *((id, old) for id in IDS)]:
+            cluster.start(id, code)
+            assert cluster.check(id) == first
+        if host == "Server":
+            for id in IDS:
+                assert cluster.check(id) == first < COMPARED_IDS
+                cluster.start(id, PROJECT, SKIP_ROLLBACK_HOUR="1")
+            eventually(lambda: cluster.check("n3") == COMPARED_IDS, "the cluster version rises")
