@@ -221,6 +221,11 @@ def verify(options: Namespace) -> int:
         raise ExitError(CORRUPT, result["problem"])
     if result["outcome"] != "equal":
         raise ExitError(NEGATIVE, "nothing was compared, because fewer than two members could take part")
+    if result["unchecked"]:
+        names = ", ".join(sorted(result["unchecked"]))
+        raise ExitError(
+            NEGATIVE, printable(f"the other members are equal, but the state of {names} was not compared")
+        )
     return SUCCESS
 
 

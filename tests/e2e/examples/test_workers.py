@@ -207,10 +207,15 @@ def test_deploy_fails_if_the_restarted_member_was_not_compared(unchecked, reason
         {"outcome": "equal", "index": 7, "digests": digests, "unchecked": reasons, "divergence": None}
     )
     table, status = capsys.readouterr().out, json.dumps({"asked": "n1", "members": [{}, {}, {}]})
-    stubs = 'pyraft() { printf %s "$printed"; }; fail() { echo "$1"; exit 1; }\n'
+    stubs = 'pyraft() { printf %s "$printed"; return $exit; }; fail() { echo "$1"; exit 1; }\n'
     ending = (WORKERS / "deploy").read_text().rpartition("wait_until_healthy\n")[2]
     script = stubs + ending.replace("venv/bin/python", '"$python"')
-    env = os.environ | {"printed": table, "status": status, "python": sys.executable}
+    env = os.environ | {
+        "printed": table,
+        "status": status,
+        "python": sys.executable,
+        "exit": str(len(reasons)),
+    }
     done = subprocess.run(["sh", "-euc", script], env=env, capture_output=True, text=True)
 
     assert (done.returncode, "deployed" in done.stdout) == (code, not code), done
