@@ -9,20 +9,19 @@ from zlib import crc32
 
 from .configuration import Configuration, decode_configuration, encode_configuration
 from .core.rules.election import MAX_TERM, LogPosition
+from .core.rules.gap import RECOVERY_TERM_GAP
 from .core.rules.log_checksum import ORIGIN_INDEX, unique_noop_data
 from .core.state.node_log import NodeLog
 from .log import Log, LogType
 from .snapshots.base import SnapshotMeta
 
-_TERM_GAP = 2**16
-"""How many terms recovery skips: more than a cluster could use up without a survivor noticing."""
-_ELECTION_GAP = 64 * _TERM_GAP
+_ELECTION_GAP = 64 * RECOVERY_TERM_GAP
 """More terms than the recovery of another server skips, even if that was interrupted and repeated many times."""
 
 
 def skip_terms(term: int, salt: bytes) -> int:
     """Return a term far above ``term``, which another ``salt`` is unlikely to give."""
-    return min(term + _TERM_GAP + crc32(salt) % _TERM_GAP, MAX_TERM)
+    return min(term + RECOVERY_TERM_GAP + crc32(salt) % RECOVERY_TERM_GAP, MAX_TERM)
 
 
 def election_term(term: int) -> int:
@@ -47,7 +46,7 @@ def entries_for_election(end: LogPosition, server_id: str, members: Configuratio
     if end.index < ORIGIN_INDEX:
         # The next entry identifies the cluster, so it must be unique. Without the gap, this log ranks lowest.
         return leader_entries(
-            end.index, skip_terms(end.term + 1, server_id.encode()) - _TERM_GAP, members, now
+            end.index, skip_terms(end.term + 1, server_id.encode()) - RECOVERY_TERM_GAP, members, now
         )
     # Voters can share this term, so a no-op before the entry would break the Log Matching property (§5.3).
     data = encode_configuration(members)
@@ -73,7 +72,7 @@ def end_before_recovery(log: NodeLog) -> LogPosition:
             index -= 1
         # A leader's membership change follows an entry of its own term, whereas a recovery skips terms.
         term = log.term_at(index)
-        if term is None or last.term - term < (_TERM_GAP if index >= ORIGIN_INDEX else 1):
+        if term is None or last.term - term < (RECOVERY_TERM_GAP if index >= ORIGIN_INDEX else 1):
             break
         end = LogPosition(term, index)
     return end

@@ -24,6 +24,11 @@ _PROGRESS_INTERVAL = 0.2
 _LOG_INTERVAL = 2.0
 _CLEAR = "\r\033[K"
 
+LARGE_TOKENS = (
+    "Fencing tokens and revisions will continue with 16 digits, which cannot be undone. If you store them in 32 "
+    "bits, pass --advance with a number above that of the lost entries."
+)
+
 
 def print_out(text: str) -> None:
     """Print a line on standard output, and flush it in case a pipe's reader is waiting."""

@@ -69,7 +69,7 @@ from .snapshot.checkpointer import Checkpointer
 from .snapshot.disk_startup import check_not_on_disk, open_disk_state
 from .snapshot.snapshotter import Snapshotter
 from .snapshot.startup import check_reaches, listing_errors, restore_newest
-from .state import problems
+from .state import fsm_users
 from .state.events import (
     BootstrapRequested,
     CampaignRequested,
@@ -124,7 +124,7 @@ class Node:
             record: The file that keeps the outcomes of commands between runs. ``on_stopped`` closes it.
 
         Raises:
-            ConfigError: If another server is using the transport or one of the stores.
+            ConfigError: If another server is using the transport or a store, or has used the state machine.
             StorageError: If a store cannot be read or its contents are inconsistent.
         """
         self.snapshot_store = snapshot_store
@@ -138,6 +138,7 @@ class Node:
         proposals = ProposalQueue(runtime, channel, config.max_proposals, config.max_proposal_bytes)
         check_stores_available(log_store, stable_store, config.local_id)
         _check_transport_available(transport)
+        fsm_users.check_not_shared(fsm)  # A snapshot would overwrite the other server's state.
         replayed = None
         with listing_errors(snapshot_store):
             if disk is None:
@@ -226,6 +227,9 @@ class Node:
         if config.stop_on_divergence:
             checks.append(DivergenceMonitor(self.context).check)
         self._directory_monitor = DirectoryMonitor(runtime, config.local_id, checks) if checks else None
+        fsm_users.register_fsm(
+            fsm, self, is_restored=self.context.fsm.applied.has_changed or disk is not None
+        )
         self._mark_in_use(config.local_id)
         self._threads: Supervisor = Supervisor(
             self.context, self.reader, self.snapshotter, self.backups, self.app_rpc, self._directory_monitor
@@ -285,13 +289,8 @@ class Node:
         context.problems.allows_new_cluster = context.config.allow_new_cluster is not False
         context.problems.may_found = context.may_found
         context.problems.warn_if_outgrown()
-        fsm_warning = problems.register_fsm(
-            self._fsm, self, is_restored=context.fsm.applied.has_changed or context.fsm.disk is not None
-        )
         for text in context.fsm.replay.problems():
             context.log.warning("before this start, %s", text)
-        if fsm_warning:
-            context.log.warning("%s", fsm_warning)
         try:
             context.transport.attach(raft)
             self._threads.start()
@@ -394,7 +393,7 @@ class Node:
         if grace is not None:  # A later shutdown() without a grace period, as in __exit__, must not reset it.
             self._grace = grace
         self.context.is_stop_requested = True
-        self.backups.stop()  # The end of the leadership would otherwise let a waiting backup proceed.
+        self.backups.stop()
         self._inbox.put(StopRequested())
 
     def stop_unstarted(self) -> None:
@@ -454,8 +453,7 @@ class Node:
         """Run one role after another until one requests a stop. Each transition creates a new role object."""
         context = self.context
         finish_catch_up(context)
-        if not context.state.log.has_foreign_snapshot:  # The right snapshot may still need the entries.
-            context.compact()  # The previous run may have stopped between a snapshot and its compaction.
+        context.compact()  # The previous run may have stopped between a snapshot and its compaction.
         context.spawn(
             "progress",
             partial(self.coordinator.progress.run, self._threads.fsm_stack, self._threads.snapshot_stack),
@@ -552,7 +550,7 @@ class Node:
 
     def _finish(self, problem: RaftError | None) -> None:
         self._mark_in_use(None)
-        problems.unregister_fsm(self._fsm, self, self.context.fsm.applied.has_changed)
+        fsm_users.unregister_fsm(self._fsm, self, self.context.fsm.applied.has_changed)
         try:
             self._on_stopped()
         except Exception:

@@ -421,7 +421,13 @@ class ReadIndexThread:
         now = self._node.runtime.now()
         expired = [read.future for read in reads if read.deadline <= now]
         text = f"read timed out on {self._node.id}: {reason}"
-        self._node.notifier.fail(expired, lambda: ReadTimeoutError(text))
+
+        def make_error() -> ReadTimeoutError:
+            error = ReadTimeoutError(text)
+            error._is_confirmed = reason is _BEHIND
+            return error
+
+        self._node.notifier.fail(expired, make_error)
         return [read for read in reads if read.deadline > now]
 
     def _dispose(self, event: Any) -> None:

@@ -20,10 +20,21 @@ from ..config import Config
 from ..errors import ConfigError, TransportError
 from ..runtime import checked_timeout
 from ..runtime.durations import Duration, to_seconds
-from ..runtime.fs import check_directory_path
+from ..runtime.fs import check_directory_path, check_no_foreign_files
 from ..runtime.process import check_unix, is_before_uwsgi_fork
 from .attachment import MemberAttachment
-from .protocol import MEMBER_SOCKET, PARTS, Message, Request, real_paths
+from .protocol import (
+    FSM_NAME,
+    LOG,
+    MEMBER_SOCKET,
+    PARTS,
+    STORE_ONLY,
+    SUPERVISOR_LOCK,
+    SUPERVISOR_SOCKET,
+    Message,
+    Request,
+    real_paths,
+)
 
 if TYPE_CHECKING:
     from ..client.context import ClientRuntime
@@ -109,6 +120,7 @@ def embed(
     """
     check_unix()
     check_directory_path(directory)
+    _check_no_foreign_files(directory)
     for name, flag in (("store", store), ("hold_migrations", hold_migrations)):
         if type(flag) is not bool:
             raise ConfigError(f"{name} must be True or False, got {flag!r:.80}")
@@ -156,6 +168,19 @@ def _checked_seconds(name: str, value: object) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
         raise ConfigError(f"{name} must be a non-negative number of seconds, got {value!r:.80}")
     return checked_timeout(value) or 0.0
+
+
+def _check_no_foreign_files(directory: str | os.PathLike[str]) -> None:
+    try:
+        check_no_foreign_files(
+            directory, (LOG, f"{LOG}.1", FSM_NAME, STORE_ONLY, MEMBER_SOCKET, SUPERVISOR_SOCKET)
+        )
+    except ConfigError:
+        # Look for the lock only now, because another worker may just have started the member.
+        if not any(
+            os.path.lexists(os.path.join(directory, name)) for name in (SUPERVISOR_LOCK, "pyraft.identity")
+        ):
+            raise
 
 
 def _member_addresses(

@@ -290,6 +290,8 @@ def _encode(meta: SnapshotMeta) -> bytes:
         "members_index": meta.configuration_index,
         "bytes": meta.size,
     }
+    if meta.lineage:
+        fields["lineage"] = meta.lineage.hex()
     return json.dumps(fields).encode() + b"\n"
 
 
@@ -306,7 +308,10 @@ def _decode(line: bytes) -> SnapshotMeta:
     configuration = Configuration(servers)
     if servers:
         check_configuration(configuration)
-    return SnapshotMeta(f"{term}-{index}-backup", index, term, configuration, members_index, size)
+    lineage = bytes.fromhex(fields.get("lineage", ""))
+    return SnapshotMeta(
+        f"{term}-{index}-backup", index, term, configuration, members_index, size, lineage=lineage
+    )
 
 
 def _read_line(file: BinaryIO, name: str, limit: int) -> bytes:

@@ -171,9 +171,10 @@ def ties_are_listed_newest_first(fixture: _SnapshotStoreFixture) -> None:
 
 
 def all_fields_round_trip(fixture: _SnapshotStoreFixture) -> None:
-    """Every field of SnapshotMeta is read back unchanged, except that a store may leave lineage empty.
+    """Every field of SnapshotMeta is read back unchanged, including the lineage, which names its cluster.
 
     After the log is compacted, the snapshot is the only record of the cluster's membership (Raft paper, §7).
+    Without the lineage, a server with a wrong store would replace its log with another cluster's snapshot.
     """
     empty = SnapshotMeta("", 2**32 + 1, 2, Configuration(), 0, 9)
     largest = SnapshotMeta("", LARGEST, LARGEST, MEMBERS, LARGEST - 1, 9)
@@ -190,9 +191,7 @@ def all_fields_round_trip(fixture: _SnapshotStoreFixture) -> None:
             opened, reader = fixture.store.open(sink.id)
             reader.close()
             for meta, source in ((fixture.store.list()[0], "list()[0]"), (opened, "open()")):
-                expect_intact(
-                    meta, replace(sent, id=sink.id, lineage=sent.lineage if meta.lineage else b""), source
-                )
+                expect_intact(meta, replace(sent, id=sink.id), source)
             fixture.reopen()
 
 

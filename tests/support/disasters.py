@@ -7,6 +7,7 @@ Every step is printed, so pytest shows the story of a failing seed.
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from io import BytesIO
 from itertools import count
 from random import Random
 
@@ -49,8 +50,9 @@ class Disaster:
 
     Attributes:
         members: The machines that the operator regards as the cluster.
-        newest: The survivor that had the most up-to-date log.
         promised: The term and index of each write that must survive, in the order of acknowledgment.
+        last_index: The index of the latest acknowledged write, even if that write was lost.
+        last_token: The highest token that a leader's task has received.
     """
 
     def __init__(self, seed, folder):
@@ -60,8 +62,11 @@ class Disaster:
         )
         self.scheduler.watchdog_timeout = 120
         self.network = SimNetwork(self.scheduler)
-        self.members, self.newest, self.promised = [], None, {}
+        self.members, self.promised = [], {}
+        self.last_index = self.last_token = 0
         self._folder, self._machines, self._numbers = folder, [], count(1)
+        self._is_private = False  # Whether the cluster is a replacement that no client can reach yet.
+        self._floor, self._tokens = 0, []  # The highest number of the lost clusters, and each token with it.
         self._prefix = f"n{rng.randrange(1000)}-"
         self._store = rng.choice([SimStore, MinimalSimStore])  # The latter keeps no commit index.
         self._is_on_disk, self._has_sessions = rng.random() < 0.2, rng.random() < 0.5
@@ -88,6 +93,7 @@ class Disaster:
         machine = Machine(
             id, f"{id}:7000", SimDisk(self.scheduler, id), SimClock(self.scheduler, 37.0 * number)
         )
+        machine.clock.wall_offset = self.rng.uniform(-1, 1) - 37.0 * number  # The wall clocks roughly agree.
         self._machines.append(machine)
         return machine
 
@@ -123,11 +129,18 @@ class Disaster:
             machine.raft = self._assemble(Raft, machine)
             machine.raft.start()
             self._say("started", machine.id, "in term", machine.raft.term)
+            self.scheduler.spawn("tokens", partial(self._take_tokens, machine.raft), machine.process)
 
         for machine in machines:
             if machine.process is None:
                 machine.process = TaskGroup(machine.id)
                 self.scheduler.spawn("boot", partial(boot, machine), machine.process).join()
+
+    def _take_tokens(self, raft):
+        for leadership in raft.leaderships():
+            if not self._is_private:
+                self._tokens.append((leadership.token, self._floor))
+                self.last_token = max(self.last_token, leadership.token)
 
     def crash(self, *machines):
         for machine in machines:
@@ -173,7 +186,8 @@ class Disaster:
             leader, Raft.apply, encode_command("writes", ("append", f"{name} ")), seconds=seconds
         )
         if future is not None:
-            self.promised[name] = term, future.index
+            assert future.index > max(self.last_index, self._floor), "an index has repeated or fallen"
+            self.promised[name], self.last_index = (term, future.index), future.index
             self._say(leader.id, "acknowledged", name, "at", self.promised[name])
         return future is not None
 
@@ -197,8 +211,25 @@ class Disaster:
         """Make ``survivors`` the cluster, which must keep the writes of its most up-to-date log."""
         self.members, ends = survivors, [self.log_end(machine) for machine in survivors]
         self._say("survivors", [machine.id for machine in survivors], "end at", ends)
-        self.newest = survivors[ends.index(max(ends))]
         self.promised = {name: at for name, at in self.promised.items() if at <= max(ends)}
+        self._floor = max(self.last_index, self.last_token)
+
+    def back_up(self):
+        """Return a backup from any member, and the writes that it must have."""
+        file = BytesIO()
+        assert self.call(self.rng.choice(self.members), Raft.backup, file, seconds=PATIENCE) is not None
+        return file.getvalue(), dict(self.promised)
+
+    def replace_cluster(self, backup, size):
+        """Lose every machine, and restore ``backup`` into a new cluster."""
+        self.crash(*self.members)
+        self.scheduler.sleep(5)
+        self._floor, self._is_private = max(self.last_index, self.last_token), True
+        self.bootstrap(size)
+        data, promised = backup
+        while self.call(self.leader(), Raft.restore, BytesIO(data)) is None:
+            self.scheduler.sleep(0.25)
+        self._is_private, self.promised = False, dict.fromkeys(promised, (0, 0))
 
     def recover(self, machine, members, *, with_fsm=False, power_fails_after=None):
         process = machine.process = TaskGroup("operator")
@@ -222,6 +253,9 @@ class Disaster:
             self.scheduler.sleep(power_fails_after)
         self.crash(machine)
 
+    def list_empty_machines(self, count):
+        self.members = [*self.members, *(self._new_machine() for _ in range(count))]
+
     def add_voter(self):
         self.start(machine := self._new_machine())
         change = self.call(self.leader(), Raft.add_voter, machine.id, machine.address, seconds=PATIENCE)
@@ -237,6 +271,7 @@ class Disaster:
             if all(last in machine.writes for machine in self.members):
                 break
             self.scheduler.sleep(0.5)
+        assert all(token > floor for token, floor in self._tokens), "a token has repeated or fallen"
         for machine in self.members:
             assert machine.raft.failure is None
             assert [name for name in machine.writes if name in self.promised] == list(self.promised)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import BinaryIO, NamedTuple
 
@@ -80,12 +81,15 @@ class History:
         return None if size == meta.size else f"it has {size} bytes instead of {meta.size}"
 
     def add_backup(self, path: str) -> Start:
-        """Add a backup as a start. It has no cluster ID, so only its position and its members can be compared.
+        """Add a backup as a start. If it names no cluster, only its position and its members can be compared.
 
         Raises:
             ExitError: The file is corrupt, or contradicts the log.
         """
         meta = _verify_file(path)
+        if are_different_clusters(meta.lineage, load_checksums(self._store)):
+            raise self.refusal(CORRUPT, f"{path} belongs to another cluster. Use a backup of this cluster")
+        meta = replace(meta, lineage=b"")  # The log need not reach back to the backup's checksums.
         terms = {known.index: known.term for known in self._known}
         if self.entries:
             nearest = min(max(meta.index, self.entries[0]), self.entries[-1])

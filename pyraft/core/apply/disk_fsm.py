@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from ...errors import REJOIN, ConfigError, CorruptStoreError, FSMFailedError, RaftShutdownError
-from ...fsm import DiskState, UpdateNeededError
+from ...fsm import POSITION_KEY, DiskState, UpdateNeededError
 from ...runtime.fs import disk_errors, make_directory
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta
 from ..state.checkpoint import NewerRecordError
 from .errors import code_mismatch
 
-POSITION_KEY = b"raft/position"
 _POSITION = struct.Struct(">BQQ")  # The format version, index and term. The log checksums follow.
 _VERSION = 1
 _CHUNK_BYTES = 1024 * 1024
@@ -32,6 +31,14 @@ class StatePosition(NamedTuple):
     last_index: int = 0
     term: int = 0
     lineage: bytes = b""
+
+
+def decode_position(record: bytes) -> StatePosition:
+    """Return the position in ``record``, or that of a new state if the record has another format."""
+    if len(record) < _POSITION.size or record[0] != _VERSION:
+        return StatePosition()
+    _, index, term = _POSITION.unpack_from(record)
+    return StatePosition(index, term, record[_POSITION.size :])
 
 
 class DiskFsm:
@@ -88,8 +95,7 @@ class DiskFsm:
                 f"the state in {self.directory} was written by a newer release of pyraft. Nothing was changed. "
                 "Use that release"
             )
-        _, index, term = _POSITION.unpack_from(record)
-        return StatePosition(index, term, record[_POSITION.size :])
+        return decode_position(record)
 
     def commit(self, index: int, term: int, lineage: bytes) -> None:
         """Commit the pending changes as the state after the entry at ``index``."""

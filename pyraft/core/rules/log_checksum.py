@@ -173,6 +173,12 @@ def origin_of(lineage: bytes) -> Checkpoint | None:
     return next((each for each in checksums.checkpoints if each.last_index == ORIGIN_INDEX), None)
 
 
+def identity_of(lineage: bytes) -> bytes:
+    """Return the part of the encoded checksums that identifies their cluster, which is true of any of its states."""
+    origin = origin_of(lineage)
+    return b"" if origin is None else encode_checksums(LogChecksums(0, (origin,)))
+
+
 def are_different_clusters(lineage: bytes, other: bytes) -> bool:
     """Return whether both encoded checksums identify their clusters, and those differ."""
     return len({origin_of(lineage), origin_of(other)} - {None}) > 1

@@ -12,14 +12,13 @@ import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
 from itertools import islice
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, BinaryIO, NoReturn
 
 from ...errors import SnapshotFailedError, StoreFullError, UnsupportedProtocolError
-from ...fsm import FSM
+from ...fsm import FSM, POSITION_KEY
 from ...snapshots.backup_file import can_rewind
 from ..domain.machine import all_versions
 from ..sessions import Sessions
@@ -48,6 +47,7 @@ def open_database(
     has_meta: bool,
     class_version: int | None,
     warn: Callable[[str], None],
+    on_position: Callable[[bytes], None],
     check: Callable[[], None],
 ) -> Iterator[BinaryIO | None]:
     """Yield the database that ``Raft.restore`` imports from ``source``, or None to restore ``source`` as it is.
@@ -56,6 +56,7 @@ def open_database(
         has_meta: Whether the caller has declared ``source`` to be a snapshot. Any state machine may use an
             SQLite file as its snapshot format.
         warn: Receives a warning for the caller of the restore.
+        on_position: Receives the stored log position, if the file is a member's database.
         class_version: As for ``Raft.restore``. See ``copy_database`` for the other arguments and the errors.
     """
     inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
@@ -86,20 +87,27 @@ def open_database(
                     "the import drops the keys of call_once, unless the file is a copy of a member's database that "
                     "has them. A request that is repeated after the import runs again"
                 )
-        check_keys = partial(_warn_of_broken_keys, warn, check)
+
+        def inspect(copy: sqlite3.Connection) -> None:
+            with suppress(sqlite3.Error):  # The application's own database lacks the table.
+                query = f"SELECT value FROM {METADATA} WHERE key = ? AND typeof(value) = 'blob'"  # noqa: S608
+                for (record,) in copy.execute(query, (POSITION_KEY,)).fetchall():
+                    on_position(record)
+            _warn_of_broken_keys(warn, check, copy)
+
         if path is None and not needs_version and can_rewind(source):
             # SQLite cannot read a stream. This copy is gone before the restore needs space, and is optional.
             # The restore reports whatever is wrong with the file.
             with suppress(Exception), ExitStack() as rewind:
                 rewind.callback(source.seek, source.tell())
-                copy_database(source, directory, check, check_keys).close()
+                copy_database(source, directory, check, inspect).close()
             check()
             yield source
             return
 
         def prepare(copy: sqlite3.Connection) -> None:
             _settle_version(versions, class_version, copy)
-            check_keys(copy)
+            inspect(copy)
 
         with copy_database(path or source, directory, check, prepare) as copy:
             yield copy

@@ -10,8 +10,8 @@ from io import BytesIO
 from tempfile import TemporaryDirectory
 from typing import Any, BinaryIO
 
-from ...core.apply.disk_fsm import _POSITION, POSITION_KEY
-from ...fsm import FSM, OnDiskFSM, capture_digest, disk_state, has_digest
+from ...core.apply.disk_fsm import _POSITION
+from ...fsm import FSM, POSITION_KEY, OnDiskFSM, capture_digest, disk_state, has_digest
 from ...store.sessions import Sessions
 from ..checkers.invariants import InvariantChecker
 from ..conformance.common import captured_bytes

@@ -26,9 +26,9 @@ from pyraft import (
     recover_cluster,
 )
 from pyraft.configuration import encode_configuration
-from pyraft.core.apply.disk_fsm import POSITION_KEY
 from pyraft.core.state.checkpoint import CHECKPOINT_KEY
 from pyraft.core.state.node_state import HARD_STATE_KEY
+from pyraft.fsm import POSITION_KEY
 from pyraft.log import LogType
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore

@@ -22,7 +22,7 @@ MUTANTS = (
     Mutant(
         "leadership-never-lost",
         "core/leader/leader.py",
-        "        node.notifier.resolve_now(self._leadership.ended)\n",
+        "        node.notifier.resolve_now(self._leadership.tenure.ended)\n",
         "",
         "a task on a deposed leader must end",
     ),
