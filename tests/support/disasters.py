@@ -4,7 +4,6 @@
 Every step is printed, so pytest shows the story of a failing seed.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from io import BytesIO
@@ -173,8 +172,11 @@ class Disaster:
         succeeded = []
 
         def wait():
-            with suppress(RaftError, TimeoutError):
+            try:
                 (future := method(machine.raft, *arguments)).result(seconds)
+            except (RaftError, TimeoutError) as error:
+                self._say(method.__name__, "on", machine.id, "failed:", error)
+            else:
                 succeeded.append(future)
 
         self.scheduler.spawn("caller", wait, machine.process).join()
@@ -227,8 +229,8 @@ class Disaster:
         self._floor, self._is_private = max(self.last_index, self.last_token), True
         self.bootstrap(size)
         data, promised = backup
-        while self.call(self.leader(), Raft.restore, BytesIO(data)) is None:
-            self.scheduler.sleep(0.25)
+        self.call(leader := self.leader(), Raft.read_index)
+        assert self.call(leader, Raft.restore, BytesIO(data), seconds=PATIENCE) is not None
         self._is_private, self.promised = False, dict.fromkeys(promised, (0, 0))
 
     def recover(self, machine, members, *, with_fsm=False, power_fails_after=None):
