@@ -14,7 +14,6 @@ RUN useradd --uid 10001 --no-create-home pyraft
 RUN install -d -m 700 -o 10001 -g 10001 /var/lib/pyraft
 USER 10001
 # Without a volume, the data is lost with the container and the member must recover it from the others.
-# After the cluster's first start, pass `--set allow_new_cluster=false`, so that a loss of all volumes is noticed.
 VOLUME /var/lib/pyraft
 EXPOSE 7000 7100
 ENTRYPOINT ["pyraft"]

@@ -92,7 +92,9 @@ class Disaster:
         machine = Machine(
             id, f"{id}:7000", SimDisk(self.scheduler, id), SimClock(self.scheduler, 37.0 * number)
         )
-        machine.clock.wall_offset = self.rng.uniform(-1, 1) - 37.0 * number  # The wall clocks roughly agree.
+        machine.clock.wall_offset = (
+            self.rng.uniform(-1, 1) + self.scheduler.time - machine.clock.read()
+        )  # The wall clocks roughly agree.
         self._machines.append(machine)
         return machine
 

@@ -624,7 +624,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "migrate": {"POST": Route(_migrate, ADMIN)},
     "backup": {
         "GET": Route(_backup, ADMIN, ("max_age",)),
-        "PUT": Route(_restore, ADMIN, ("forward", "class_version"), has_body=True),
+        "PUT": Route(_restore, ADMIN, ("forward", "class_version", "advance"), has_body=True),
     },
     "status": {"GET": Route(_status, READ, ("alone",))},
     "overview": {"GET": Route(serve_overview, READ, is_stream=True)},

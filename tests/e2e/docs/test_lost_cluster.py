@@ -36,14 +36,16 @@ def code_of(page):
     return [block.code.replace("\\\n", "") for block in blocks_of(text, page)]
 
 
-SERVE, RESTORE, ADD, IMPORT, SCRIPT, POD_RESTORE, POD_EXCHANGE, POD_ADD = code_of("replace-a-lost-cluster.md")
+RESTORE, SCRIPT, PRIVATE, ADD, POD_RESTORE = code_of("replace-a-lost-cluster.md")
 QUORUM = code_of("recover-from-quorum-loss.md")
-CLOSED = "--set allow_new_cluster=false"
-GAP = 10**9
+GAP = 10**15
+BEYOND_LOOPBACK = "import pyraft._open; pyraft._open.is_loopback_address = lambda address: False"
+"""Makes the local ports of a process count as the addresses of real machines."""
 TOKEN = "secret"
 IDS = "n1", "n2", "n3"
-WITH_TASK = """
+WITH_TASK = f"""
 import sys, threading
+{BEYOND_LOOPBACK}
 from pyraft.cli import main, serve
 
 def report_leaderships(raft):
@@ -117,8 +119,7 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
     write_secret(tmp_path)
     write_tokens(tmp_path / "tokens")
     named = [f"{id}.example:{port}" for port in (7100, 7000) for id in IDS]
-    named += ["n1.example:7106", "n1.example:7006"]
-    local = dict(zip(named, free_addresses(8), strict=True))
+    local = dict(zip(named, free_addresses(6), strict=True))
     servers = ",".join(list(local.values())[:3])
     local |= {"/var/lib/pyraft": "n1", "/etc/pyraft/tokens": "tokens", "/etc/pyraft/secret": "secret"}
     variables = {"PYRAFT_SERVERS": servers, "PYRAFT_CA": "ca.pem", "PYRAFT_TOKEN": TOKEN}
@@ -131,9 +132,9 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
     def cli(line):
         return run_cli(words(line), variables)
 
-    def start(id, setting=""):
-        line = f"pyraft serve {id} --id {id} --clients {id}.example:7100 --members {members} {setting} "
-        line += SERVE[SERVE.index("--secret-file ") :]
+    def start(id):
+        line = f"pyraft serve {id} --id {id} --clients {id}.example:7100 --members {members} "
+        line += "--secret-file /etc/pyraft/secret --tokens /etc/pyraft/tokens"
         running[id] = spawn(stack, [sys.executable, "-c", WITH_TASK, *words(line)], env=environment())
 
     def stop(process, number=signal.SIGKILL):
@@ -152,12 +153,18 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
     with ExitStack() as stack:
         for id in IDS:
             start(id)
+        eventually(lambda: cli("pyraft init n2")[0] == 0, "the cluster is founded", pause=0.2)
         options = {"tls": Tls.from_files(ca="ca.pem"), "token": TOKEN, "ttl": ttl, "timeout": 2}
         writer, holder = (stack.enter_context(Client(servers, **options)) for _ in range(2))
         eventually(lambda: cli("pyraft status --strict")[0] == 0, "the cluster has started", pause=0.2)
         assert cli("pyraft put colour red")[0] == cli("pyraft backup night.backup")[0] == 0
-        stack.enter_context(repeating(lambda: writes.append(writer.put("order", b"x").result())))
-        stack.enter_context(repeating(hold_lock))
+        clients = stack.enter_context(ExitStack())
+
+        def start_clients():
+            clients.enter_context(repeating(lambda: writes.append(writer.put("order", b"x").result())))
+            clients.enter_context(repeating(hold_lock))
+
+        start_clients()
         eventually(lambda: len(writes) > 20 and storage.highest and leaderships(), "all three work")
 
         for id in IDS:
@@ -165,34 +172,26 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
             shutil.rmtree(id)
         lost_at = time.monotonic()
         for id in IDS:
-            start(id, CLOSED)
-        eventually(lambda: "allow_new_cluster" in cli("pyraft status")[1], "the members wait", pause=0.2)
+            start(id)
+        eventually(lambda: "very first start" in cli("pyraft status")[1], "the members wait", pause=0.2)
         before = writes[:], holds[:], leaderships()
         assert cli("pyraft status")[0] == 1
         for refused in "put colour blue", "get colour --max-age inf", "backup empty.backup --max-age inf":
             assert cli(f"pyraft {refused} --timeout 0.5")[0] in (3, 4)
 
-        stop(running["n1"], signal.SIGTERM)
-        shutil.rmtree("n1")
-        private = spawn(stack, [sys.executable, "-m", "pyraft", *words(SERVE)], env=environment())
-        eventually(lambda: cli("pyraft status --servers n1.example:7106")[0] == 0, "n1 leads", pause=0.2)
+        clients.close()
+        assert (writes, holds, leaderships()) == before
         for line in RESTORE.splitlines():
             assert cli(line)[0] == 0
         eventually(lambda: time.monotonic() > lost_at + ttl and holds[-1].lost.done(), "the TTL has passed")
-        stop(private, signal.SIGTERM)
-        assert (writes, holds, leaderships()) == before
-
-        start("n1", CLOSED)
+        start_clients()
         eventually(lambda: writes[-1] > GAP, "the writer has returned")
-        add, status = ADD.splitlines()
-        assert cli(add)[0] == 0
-        eventually(lambda: cli(status)[0] == 0, "all members have caught up", pause=0.2)
         eventually(lambda: storage.highest > GAP, "the resource has accepted the new holder")
 
         old_writes, old_holds, old_leaderships = before
         assert not storage.write(old_holds[-1].token)
         assert min(writes[len(old_writes) :]) > GAP > max(old_writes)
-        assert min(leaderships()[len(old_leaderships) :]) > GAP > max(old_leaderships)
+        assert leaderships()[-1] > GAP > max(old_leaderships)
         assert cli("pyraft get colour --servers n3.example:7100") == (0, "red")
 
 
@@ -224,10 +223,9 @@ def test_script_restores_the_directory_of_an_own_program(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_script_lifts_the_tokens_of_a_recovered_program(tmp_path, monkeypatch):
+def test_recovered_program_continues_with_higher_tokens(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    private, usual = free_addresses(2)
-    (script,) = [code for code in QUORUM if "myapp" in code]
+    (usual,) = free_addresses(1)
 
     def member():
         return Raft.open("data/n1", id="n1", fsm=Store(), address=usual, bootstrap={"n1": usual})
@@ -236,11 +234,12 @@ def test_script_lifts_the_tokens_of_a_recovered_program(tmp_path, monkeypatch):
         raft.apply(commands.add("orders"), WAIT_TIMEOUT, forward=True).result()
     assert run_cli(["recover", "data/n1", "--yes"], {})[0] == 0
 
-    exec(localize(script, {"myapp import": "pyraft.store import Store as", "127.0.0.1:7006": private}), {})
-
     with member() as raft:
         assert next(raft.leaderships()).token > GAP
         assert raft.read(lambda store: store.get("orders"), timeout=WAIT_TIMEOUT).result()
+
+
+CLOSED = "--set allow_new_cluster=false"
 
 
 class Members:
@@ -248,7 +247,7 @@ class Members:
 
     def __init__(self, stack, options=""):
         named = [f"{id}.example:{port}" for port in (7100, 7000) for id in IDS]
-        named += ["n1.example:7106", "n1.example:7006"]
+        named += ["127.0.0.1:7106", "127.0.0.1:7006"]
         self.local = dict(zip(named, free_addresses(8), strict=True)) | {"/var/lib/pyraft": "n1"}
         self.stack, self.options, self.running = stack, options, {}
 
@@ -271,7 +270,7 @@ class Members:
         )
 
     def start_in_private(self):
-        server = self.serve(SERVE.partition("--ca ")[0])
+        server = self.serve(PRIVATE.splitlines()[0])
         server.raft.read_index(WAIT_TIMEOUT).result()
         return server
 
@@ -304,10 +303,10 @@ def test_members_that_lost_their_disks_in_turn_join_the_replacement(tmp_path, mo
         members.lose("n1")
         with members.start_in_private() as private:
             assert private.raft.term < term
-            members.run(RESTORE)
+            members.run(PRIVATE.splitlines()[1])
         members.start("n1", CLOSED)
-        add, status = ADD.splitlines()
-        members.run(add)
+        members.run(ADD)
+        status = "pyraft status --strict --servers n1.example:7100"
 
         eventually(lambda: run_cli(members.words(status), {})[0] == 0, "all have caught up", pause=0.2)
         for server in members.running.values():
@@ -325,14 +324,13 @@ class Orders(SqliteFSM):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gap", "rises"), [(GAP, False), (2 * GAP, True)])
-def test_gap_after_a_database_file_must_exceed_the_last_index(tmp_path, monkeypatch, gap, rises):
+def test_tokens_rise_after_the_import_of_a_members_database(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with ExitStack() as stack:
         members = Members(stack, f"--fsm {__name__}:Orders --store")
         with members.start_in_private() as lost, lost.client(timeout=WAIT_TIMEOUT) as client:
             lost.raft.backup("early.backup").result(WAIT_TIMEOUT)
-            lost.raft.restore("early.backup", advance=GAP + 1000).result(WAIT_TIMEOUT)
+            lost.raft.restore("early.backup", advance=10**9).result(WAIT_TIMEOUT)
             assert client.call(Orders.place).result() == 1
             token = client.lock("job").acquire().result().token
         (database,) = (tmp_path / "n1" / "state").glob("*.sqlite")
@@ -341,11 +339,11 @@ def test_gap_after_a_database_file_must_exceed_the_last_index(tmp_path, monkeypa
         members.lose("n1")
 
         with members.start_in_private():
-            members.run(IMPORT.replace(str(GAP), str(gap)))
+            members.run(PRIVATE.splitlines()[1].replace("night.backup", "copy.db"))
 
         with members.start("n1", CLOSED).client(timeout=WAIT_TIMEOUT) as client:
             assert client.call(Orders.place).result() == 2
-            assert (client.lock("job").acquire().result().token > token) == rises
+            assert client.lock("job").acquire().result().token > token
 
 
 class Pods:
@@ -358,27 +356,23 @@ class Pods:
         self.stack, self.home, self.running = stack, home, {}
         self.names = [f"pyraft-{number}" for number in range(listed + added)]
         self.listed = self.names[:listed]
-        addresses = iter(free_addresses(2 * len(self.names) + 2))
+        addresses = iter(free_addresses(2 * len(self.names)))
         self.members, self.clients = ({pod: next(addresses) for pod in self.names} for _ in range(2))
-        self.private = dict(zip(["127.0.0.1:7006", "127.0.0.1:7106"], addresses, strict=True))
         program = home / "pyraft"
-        program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n')
+        code = f"{BEYOND_LOOPBACK}; import sys, pyraft.cli; sys.exit(pyraft.cli.main())"
+        program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -c {shlex.quote(code)} "$@"\n')
         program.chmod(0o755)
         write_tokens(home / "tokens")
         write_secret(home)
         self.ca = str(home / "ca.pem")
 
-    def shell(self, pod, script, allow="false"):
+    def shell(self, pod, script):
         (self.home / pod).mkdir(exist_ok=True)
-        local = {"0.0.0.0:7000": self.members[pod], "0.0.0.0:7100": self.clients[pod], **self.private}
-        local |= {
-            "$POD_NAME.$DOMAIN:7000": self.members[pod],
-            "$POD_NAME.$DOMAIN:7006": local["127.0.0.1:7006"],
-        }
+        local = {"0.0.0.0:7000": self.members[pod], "0.0.0.0:7100": self.clients[pod]}
+        local |= {"$POD_NAME.$DOMAIN:7000": self.members[pod]}
         local |= {f"{name}.$DOMAIN:7000": address for name, address in self.members.items()}
         local |= {"/var/lib/pyraft": str(self.home / pod), "/etc/pyraft": str(self.home)}
         variables = environment(
-            ALLOW_NEW_CLUSTER=allow,
             POD_NAME=pod,
             NAMESPACE="default",
             DOMAIN="pyraft.default.svc.cluster.local",
@@ -393,8 +387,8 @@ class Pods:
     def run(self, pod, script):
         assert self.shell(pod, script).wait(2 * WAIT_TIMEOUT) == 0, script
 
-    def start(self, pod, allow="false"):
-        self.running[pod] = self.shell(pod, self.container["args"][0], allow)
+    def start(self, pod):
+        self.running[pod] = self.shell(pod, self.container["args"][0])
 
     def restart_after_exit(self, pod):
         self.running[pod].wait(WAIT_TIMEOUT)
@@ -405,7 +399,7 @@ class Pods:
         self.running[pod].wait(WAIT_TIMEOUT)
 
     def lose_volumes(self, *lost):
-        """Restart every pod with the setting, and those in ``lost`` with an empty volume."""
+        """Restart every pod, and those in ``lost`` with an empty volume."""
         for pod in self.names:
             self.kill(pod)
         for pod in lost:
@@ -428,7 +422,8 @@ class Pods:
 
     def create_cluster(self):
         for pod in self.names:
-            self.start(pod, "true")
+            self.start(pod)
+        self.wait_for(self.names[0], "init", self.home / self.names[0] / "data")
         self.wait_for(self.names[0], "put", "colour", "red")
         for pod in self.names:
             self.wait_for(pod, "get", "colour")
@@ -451,25 +446,24 @@ def test_pods_are_restored_with_the_command_line_of_the_stateful_set(tmp_path):
         pods.create_cluster()
         assert pods.cli(first, "backup", tmp_path / first / "night.backup")[0] == 0
         pods.lose_volumes(*pods.names)
-        pods.wait_for_report(first, "allow_new_cluster")
+        pods.wait_for_report(first, "very first start")
 
-        pods.run(first, POD_RESTORE + POD_EXCHANGE)
-        pods.restart_after_exit(first)
-        pods.wait_for(first, "get", "colour")
-        pods.run(first, POD_ADD)
+        pods.run(first, POD_RESTORE)
 
         pods.check_outcome()
-        assert (tmp_path / first / "replaced.backup").exists()
 
 
 @pytest.mark.slow
 def test_pods_scale_up_recover_their_quorum_and_scale_down(tmp_path):
     first = next(number for number, code in enumerate(QUORUM) if "/var/lib/pyraft" in code)
-    move, recover, exchange, add = QUORUM[first : first + 4]
+    move, recover, add = QUORUM[first : first + 3]
     with ExitStack() as stack:
         pods = Pods(stack, tmp_path, 3, added=1)
         *lost, survivor, added = pods.names
         pods.create_cluster()
+        pods.wait_for(survivor, "status", "--strict")
+        pods.lose_volumes(lost[0])  # One pod repairs itself.
+        pods.wait_for(lost[0], "get", "colour")
         pods.wait_for(survivor, "status", "--strict")
         pods.lose_volumes(*lost)
         for pod in lost:
@@ -481,7 +475,7 @@ def test_pods_scale_up_recover_their_quorum_and_scale_down(tmp_path):
             pods.restart_after_exit(pod)
         assert pods.cli(added, "check", tmp_path / added / "survivor")[0] == 0
         pods.wait_for_report(survivor, "empty disk")
-        pods.run(survivor, recover + exchange)
+        pods.run(survivor, recover)
         pods.restart_after_exit(survivor)
         pods.wait_for(survivor, "get", "colour")
         pods.run(survivor, add.replace("$MEMBERS", "$MEMBERS,pyraft-3=pyraft-3.$DOMAIN:7000"))

@@ -140,15 +140,8 @@ def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
             member.kill()
 
 
-def test_unit_allows_a_new_cluster_until_the_environment_file_forbids_it():
-    def overrides(settings):
-        return make_parser().parse_args(list(expand_exec_start(settings))[1:]).set
-
-    settings = parse_settings((DEPLOY / "member").read_text())
-    assert overrides(settings) == ["allow_new_cluster=true"]
-    assert overrides(settings | {"ALLOW_NEW_CLUSTER": "false"}) == ["allow_new_cluster=false"]
-    del settings["ALLOW_NEW_CLUSTER"]
-    assert overrides(settings) == ["allow_new_cluster=true"]
+def test_no_example_lets_empty_members_found_a_cluster():
+    assert [path.name for path in DEPLOY.iterdir() if "allow_new_cluster" in path.read_text().lower()] == []
 
 
 def test_documented_search_of_the_journal_finds_why_a_member_did_not_start(tmp_path):
@@ -201,7 +194,7 @@ def test_docker_example_mounts_the_directory_of_the_token_file():
     assert Path(tokens).parent == Path(target)
 
 
-def test_docker_example_forbids_a_new_cluster_after_the_first_start():
+def test_docker_example_starts_three_members_and_founds_their_cluster():
     readme = (DEPLOY / "README.md").read_text()
     script = re.search(r"^\$ (start\(\) .*?^  })", readme, re.MULTILINE | re.DOTALL)[1]
     script = "\n".join(
@@ -211,8 +204,8 @@ def test_docker_example_forbids_a_new_cluster_after_the_first_start():
     output = subprocess.check_output(["sh", "-ec", script], text=True)
 
     runs = [make_parser().parse_args(line.split()) for line in re.findall("pyraft:local (.*)", output)]
-    expected = [("n1", []), ("n2", []), ("n3", []), ("n1", ["allow_new_cluster=false"])]
-    assert [(options.id, options.set) for options in runs] == expected
+    assert [options.id for options in runs] == ["n1", "n2", "n3"]
+    assert f"docker exec n1 pyraft init {runs[0].directory}\n" in readme
 
 
 # Kubernetes
@@ -299,7 +292,6 @@ def test_pod_listens_on_loopback_for_port_forward_and_sidecars(pod, program):
 
 
 def test_pod_that_may_not_found_a_cluster_stays_alive_and_is_not_ready(program, tokens, tmp_path):
-    assert pod_options("pyraft-0", program).set == ["allow_new_cluster=true"]
     program.write_text(PROGRAM)
     members, clients = free_ports(2)
     script = (
@@ -308,9 +300,11 @@ def test_pod_that_may_not_found_a_cluster_stays_alive_and_is_not_ready(program, 
         .replace("0.0.0.0:7100", f"127.0.0.1:{clients}")
         .replace("/var/lib/pyraft", str(tmp_path))
         .replace("/etc/pyraft", str(tokens.parent))
+        .replace(
+            "--tokens", "--set allow_new_cluster=false --tokens"
+        )  # Loopback stands in for the pod's name.
     )
     variables = pod_environment("pyraft-0") | {
-        "ALLOW_NEW_CLUSTER": "false",
         "MEMBERS": f"pyraft-0=127.0.0.1:{members}",
         "PATH": f"{program.parent}{os.pathsep}{os.defpath}",
     }
@@ -320,9 +314,7 @@ def test_pod_that_may_not_found_a_cluster_stays_alive_and_is_not_ready(program, 
 
     with subprocess.Popen([*CONTAINER["command"], script], env=environment(**variables)) as pod:
         try:
-            eventually(
-                lambda: b"allow_new_cluster" in (get("/v1/status") or b""), "the pod says why it waits"
-            )
+            eventually(lambda: b"pyraft init" in (get("/v1/status") or b""), "the pod says why it waits")
             assert get(CONTAINER["livenessProbe"]["httpGet"]["path"]) is not None
             assert get(CONTAINER["readinessProbe"]["httpGet"]["path"]) is None
         finally:

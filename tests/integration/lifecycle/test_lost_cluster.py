@@ -237,22 +237,21 @@ def test_replacement_continues_above_the_lost_numbers(tmp_path, lost, way, capsy
             client.put("page", b"overwritten", expect=highest[0]).result()
 
 
-def test_restore_without_the_option_leaves_no_gap_and_the_command_mentions_it_only_for_a_new_cluster(
-    tmp_path, lost, capsys
-):
+def test_command_announces_the_gap_unless_it_is_given_one(tmp_path, lost, capsys):
     backup, index, _ = lost
     with leading(tmp_path) as server:
-        pyraft("restore", backup, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
+        pyraft("restore", backup, "--advance", 0, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
         assert server.raft.status().snapshot_index == index + 1
-        assert "pass --advance" in capsys.readouterr().err
+        assert "16 digits" not in capsys.readouterr().err
         pyraft("restore", backup, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
-        assert "--advance" not in capsys.readouterr().err
+        assert server.raft.status().snapshot_index > 10**15
+        assert "16 digits" in capsys.readouterr().err
 
 
 def test_bad_advance_changes_nothing(tmp_path, lost):
     backup = lost[0]
     with leading(tmp_path / "data") as server:
-        for advance in -1, 1.5, True, "1", None, 2**61 + 1:
+        for advance in -1, 1.5, True, "1", 2**61 + 1:
             with pytest.raises(ConfigError, match="advance must be an integer"):
                 server.raft.restore(backup, advance=advance)
         pyraft("restore", backup, "--advance", 2**61 + 1, "--yes", servers=[server], code=2)

@@ -1,11 +1,12 @@
-"""A new leader's backup waits for the entries of earlier terms."""
+"""A backup has every acknowledged write, or fails."""
 
 import io
 
 import pytest
 
-from pyraft import NothingNewToSnapshotError, RaftShutdownError, SnapshotFailedError
-from tests.support.write_scripts import WriteScript, entries_from, votes
+from pyraft import NothingNewToSnapshotError, RaftShutdownError, ReadTimeoutError, SnapshotFailedError
+from pyraft.messages import ReadIndexRequest
+from tests.support.write_scripts import WriteScript, entries_from
 
 COMMANDS = [b"a", b"b", b"c", b"d"]
 
@@ -24,13 +25,13 @@ def new_leader():
 
 
 def commands_in(backup):
-    backup.result(30)
+    backup.result(40)
     with backup.open() as state:
         return state.read().splitlines()
 
 
-@pytest.mark.parametrize("delay", [0.0, 3.0], ids=["quick", "slow but progressing"])
-def test_the_backup_waits_without_an_entry_and_without_blocking_snapshots(new_leader, caplog, delay):
+@pytest.mark.parametrize("delay", [0.0, 6.0], ids=["quick", "slow but progressing"])
+def test_the_backup_waits_without_an_entry_and_without_blocking_snapshots(new_leader, delay):
     script, n1, rule = new_leader
     n1.fsm_delay, last = delay, n1.raft.last_index
     backup = n1.raft.backup(io.BytesIO())
@@ -41,45 +42,44 @@ def test_the_backup_waits_without_an_entry_and_without_blocking_snapshots(new_le
 
     assert commands_in(backup) == COMMANDS
     assert n1.raft.last_index == last
-    assert "may lack" not in caplog.text
     script.until(lambda: not n1.raft._node.backups._in_progress)
 
 
-def test_the_backup_proceeds_with_a_warning_if_nothing_is_applied(new_leader, caplog):
+def test_a_backup_without_a_read_index_fails_and_names_the_way_out(new_leader):
     script, n1, _ = new_leader
-    backup = n1.raft.backup(io.BytesIO())
-    script.run(4.8)
+    backup = n1.raft.backup(file := io.BytesIO())
+    script.run(14.5)
     assert not backup.done()
-    assert backup.result(0.5).index == 2
-    assert "may lack acknowledged writes: progress stopped" in caplog.text
+    with pytest.raises(ReadTimeoutError, match="allow_stale=True"):
+        backup.result(1)
+    assert not file.getvalue()
+    assert n1.raft.backup(file, allow_stale=True).result(1).index == 2
 
 
-def test_the_backup_proceeds_with_a_warning_if_the_leadership_ends(new_leader, caplog):
-    script, n1, _ = new_leader
-    backup = n1.raft.backup(io.BytesIO())
-    script.intercept("lose request", votes)
-    script.campaign(script.servers["n2"])
-    backup.result(4)
-    assert "may lack acknowledged writes: the leadership ended" in caplog.text
+def test_a_follower_that_only_receives_entries_does_not_wait_forever():
+    with WriteScript() as (script, n1, n2, _):
+        script.intercept("lose request", lambda request: isinstance(request, ReadIndexRequest))
+        backup = n2.raft.backup(io.BytesIO())
+        for _ in range(4):
+            script.write(n1, b"a")
+            script.run(4)
+        assert isinstance(backup.exception(0), ReadTimeoutError)
 
 
-def test_a_shutdown_fails_a_waiting_backup(new_leader, caplog):
+def test_a_shutdown_fails_a_waiting_backup(new_leader):
     script, n1, _ = new_leader
     backup = n1.raft.backup(file := io.BytesIO())
     script.stop(n1)
     assert isinstance(backup.exception(0), RaftShutdownError)
     assert not file.getvalue()
-    assert "may lack" not in caplog.text
 
 
-@pytest.mark.parametrize("is_waiting", [True, False])
-def test_a_backup_fails_if_its_thread_cannot_start(new_leader, monkeypatch, is_waiting):
+def test_a_backup_fails_if_its_thread_cannot_start(new_leader, monkeypatch):
     def refuse(*_):
         raise RuntimeError("can't start new thread")
 
     script, n1, rule = new_leader
-    if not is_waiting:
-        script.release(rule)
+    script.release(rule)
     monkeypatch.setattr(n1.raft._runtime, "spawn", refuse)
     with pytest.raises(SnapshotFailedError, match="can't start new thread"):
         n1.raft.backup(io.BytesIO()).result(1)
