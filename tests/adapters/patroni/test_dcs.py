@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 import threading
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -23,6 +23,7 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses
+from tests.support.recovered import recoverable
 from tests.support.tokens import write_secret
 
 
@@ -68,6 +69,24 @@ def test_what_one_member_writes_another_reads(a, b):
     assert (cluster.failover.candidate, cluster.sync.voters) == ("b", ["b"])
     assert (cluster.status.last_lsn, cluster.failsafe) == (1234, {"a": "http://a"})
     assert [member.name for member in cluster.members] == ["a"]
+
+
+def test_leader_and_versions_survive_the_gap_of_a_recovery(tmp_path, open_dcs):
+    with recoverable(tmp_path) as (hosts, recover):
+        a, b = (open_dcs(name, hosts=hosts, ttl=600) for name in "ab")
+        assert a.take_leader() and a.set_config_value('{"ttl": 30}')
+        recover()
+
+        def renews():
+            with suppress(DCSError):
+                return a.update_leader(a.get_cluster(), 1)
+
+        eventually(renews, "the primary keeps its key")
+        assert b.attempt_to_acquire_leader() is False
+        assert a.set_config_value('{"ttl": 40}', a.get_cluster().config.version)
+        assert (version := b.get_cluster().config.version) > 10**15
+        assert b.set_config_value('{"ttl": 50}', version) and not b.set_config_value("{}", version)
+        a.close(), b.close()
 
 
 def test_only_the_holder_renews_or_deletes_the_leader_key(a, b):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from urllib.parse import quote
 
 import pytest
@@ -17,6 +17,7 @@ from tests.adapters.outside import run_example, run_python
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses
+from tests.support.recovered import recoverable
 
 
 @pytest.fixture
@@ -33,6 +34,24 @@ def connect():
 
     with ExitStack() as stack:
         yield connect
+
+
+def test_locks_and_groups_work_after_the_gap_of_a_recovery(tmp_path, connect):
+    with recoverable(tmp_path) as (address, recover):
+        coordinator = connect(address)
+        coordinator.create_group(b"workers").get()
+        with coordinator.get_lock(b"job"):
+            pass
+        recover()
+
+        def locks():
+            with suppress(tooz.ToozError), coordinator.get_lock(b"job"):
+                return True
+
+        eventually(locks, "the coordinator has a new session")
+        coordinator.join_group(b"workers").get()
+        assert coordinator.get_members(b"workers").get() == {b"first"}
+        coordinator.stop()
 
 
 def test_start_fails_if_no_server_responds():

@@ -171,10 +171,10 @@ class Operations:
         future.result()
         return future.meta.index
 
-    def restore(self, state: str) -> None:
+    def restore(self, state: str, index: int = 1) -> None:
         """Replace the cluster's state with ``state``, a base64-encoded ``Chain`` snapshot."""
         data = base64.b64decode(state)
-        meta = SnapshotMeta("", 1, 1, Configuration(), 0, len(data))
+        meta = SnapshotMeta("", index, 1, Configuration(), 0, len(data))
         self._raft.restore(meta, io.BytesIO(data), TIMEOUT).result()
 
     def add_voter(self, id: str, address: str) -> int:
