@@ -28,6 +28,7 @@ QUICK = (
     "tests/integration/lifecycle/test_empty_paths.py",
     "tests/integration/lifecycle/test_event_loops.py",
     "tests/integration/lifecycle/test_failing_application_code.py",
+    "tests/integration/lifecycle/test_fsm_reuse.py",
     "tests/integration/lifecycle/test_impossible_waits.py",
     "tests/integration/lifecycle/test_init.py",
     "tests/integration/lifecycle/test_lost_cluster.py",

@@ -22,7 +22,8 @@ def recoverable(directory):
     def recover():
         servers.pop().stop()
         pyraft("recover", directory, "--yes", "--no-copy")
-        assert (index := start()) > 10**15
+        index = start()
+        assert index > 10**15
         return index
 
     servers = []

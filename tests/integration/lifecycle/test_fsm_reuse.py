@@ -1,14 +1,10 @@
-"""Tests for the warning about a state machine that another server uses or used, which would apply commands
-twice.
-"""
+"""A start refuses a state machine that another server uses or used, which would apply commands twice."""
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
-from pyraft import FSM, Raft, Sessions
+from pyraft import FSM, ConfigError, Raft, Sessions
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
 from tests.support.state_machines import Counter
@@ -49,47 +45,18 @@ def add_five(raft):
     return raft.apply(b"5").result(WAIT_TIMEOUT)
 
 
-@pytest.fixture
-def warned(caplog):
-    """A function that returns the state machine warnings logged since its last call."""
-
-    def warned():
-        messages = [
-            record.getMessage() for record in caplog.records if "the state machine" in record.getMessage()
-        ]
-        caplog.clear()
-        return messages
-
-    return warned
-
-
 @pytest.mark.parametrize("wrap", [lambda fsm: fsm, Sessions])
-def test_reopening_server_with_used_fsm_logs_warning(start, warned, wrap):
+def test_reopening_server_with_used_fsm_is_refused(start, wrap):
     old = Counter()
     with start(wrap(old)) as raft:
         assert add_five(raft) == 5
-    assert warned() == []
-    with start(wrap(old)):
-        (message,) = warned()
-        assert re.search(
-            r"Counter at 0x.* will receive its commands again\. Create a new instance .*fsm=Counter\(",
-            message,
-        )
+    with pytest.raises(ConfigError, match=r"Counter at 0x.* commands again\. Create a new .*fsm=Counter\("):
+        start(wrap(old))
     with start(wrap(Counter())) as raft:
         assert add_five(raft) == 10
-    assert warned() == []
 
 
-def test_application_may_reset_its_fsm_itself(start):
-    fsm = Counter()
-    with start(fsm) as raft:
-        add_five(raft)
-    fsm.value = 0
-    with start(fsm) as raft:
-        assert add_five(raft) == 10
-
-
-def test_used_fsm_is_accepted_if_snapshot_replaces_its_state(start, warned):
+def test_used_fsm_is_accepted_if_snapshot_replaces_its_state(start):
     old = Counter()
     with start(old) as raft:
         add_five(raft)
@@ -97,10 +64,9 @@ def test_used_fsm_is_accepted_if_snapshot_replaces_its_state(start, warned):
         add_five(raft)
     with start(old) as raft:
         assert add_five(raft) == 15
-    assert warned() == []
 
 
-def test_fsm_that_applied_no_commands_can_be_reused(start, warned):
+def test_fsm_that_applied_no_commands_can_be_reused(start):
     fsm = Counter()
     start(fsm).shutdown().result(WAIT_TIMEOUT)
     with start(fsm) as raft:
@@ -108,24 +74,20 @@ def test_fsm_that_applied_no_commands_can_be_reused(start, warned):
         raft.barrier().result(WAIT_TIMEOUT)
     with start(fsm) as raft:
         assert add_five(raft) == 5
-    assert warned() == []
 
 
-def test_sharing_fsm_between_servers_logs_warning(start, warned):
-    fsm = Counter()
-    with start(fsm) as raft:
+def test_shared_fsm_is_refused_before_a_snapshot_overwrites_it(start):
+    with start(Counter(), "n2") as raft:
+        add_five(raft)
+        raft.snapshot().result(WAIT_TIMEOUT)
+    with start(fsm := Counter()) as raft:
+        with pytest.raises(ConfigError, match="is also in use by server 'n1'"):
+            start(fsm, "n2")
         assert add_five(raft) == 5
-        assert warned() == []
-        with start(fsm, "n2"):
-            (message,) = warned()
-            assert "is also in use by server 'n1'" in message
-            assert "Create a separate instance for each server" in message
 
 
-def test_stateless_fsm_can_be_shared(start, warned):
+def test_stateless_fsm_can_be_reused(start):
     fsm = Stateless()
-    with start(fsm) as one, start(fsm, "n2") as other:
-        assert add_five(one) == add_five(other) == b"5"
-    with start(fsm) as again:
-        assert add_five(again) == b"5"
-    assert warned() == []
+    for _ in range(2):
+        with start(fsm) as raft:
+            assert add_five(raft) == b"5"

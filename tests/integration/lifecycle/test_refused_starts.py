@@ -30,28 +30,6 @@ def write(raft):
     return raft.apply(commands.add("orders"), WAIT_TIMEOUT, forward=True).result()
 
 
-def test_used_state_machine_is_refused_unless_a_snapshot_replaces_its_state(tmp_path):
-    with member(tmp_path, fsm := Store()) as raft:
-        write(raft)
-    with pytest.raises(ConfigError, match="still holds the state"):
-        member(tmp_path, fsm)
-    with member(tmp_path) as raft:
-        write(raft)
-        raft.snapshot().result(WAIT_TIMEOUT)
-    with member(tmp_path, fsm) as raft:
-        assert raft.read(lambda store: store.get("orders").value, WAIT_TIMEOUT).result() == b"2"
-
-
-def test_shared_state_machine_is_refused_before_a_snapshot_overwrites_it(tmp_path):
-    with member(tmp_path / "b") as raft:
-        write(raft)
-        raft.snapshot().result(WAIT_TIMEOUT)
-    with member(tmp_path / "a", fsm := Store()):
-        with pytest.raises(ConfigError, match="also in use"):
-            member(tmp_path / "b", fsm)
-        assert fsm.get("orders") is None
-
-
 def test_older_snapshot_of_another_cluster_is_refused_by_a_start_and_by_the_recover_command(tmp_path):
     for name in "live", "test":
         with member(tmp_path / name, config=Config(trailing_logs=0)) as raft:
@@ -80,7 +58,7 @@ def test_tilde_is_refused_unless_the_directory_exists(tmp_path, monkeypatch):
 def test_foreign_file_is_kept(tmp_path, name):
     (file := tmp_path / name).write_text("the application's data")
     with pytest.raises(ConfigError, match="would overwrite"):
-        (embed if name == "member.log" else member)(tmp_path)
+        embed(tmp_path, id="n1") if name == "member.log" else member(tmp_path)
     assert list(tmp_path.iterdir()) == [file] and file.read_text() == "the application's data"
 
 

@@ -1,4 +1,4 @@
-"""After a recovery that loses acknowledged entries, a backup and a restore with ``advance`` keep tokens rising.
+"""After a recovery that loses acknowledged entries, tokens keep rising.
 
 n1 misses several terms, in which n2 and n3 grant locks and start a leader's task. Both are then lost.
 """
@@ -17,7 +17,7 @@ from tests.support.http_clusters import agreed_leader, running
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
 
-GAP = 10**9
+GAP = 10**15
 LONG_TTL = 600
 
 pytestmark = pytest.mark.slow
@@ -58,32 +58,10 @@ def start(lost, tmp_path):
     )
 
 
-def advance(server, file, between=lambda: None):
-    pyraft("backup", file, "--timeout", WAIT_TIMEOUT, servers=[server])
-    between()
-    pyraft("restore", file, "--advance", GAP, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
-
-
-def test_without_the_step_tokens_repeat_although_the_term_is_higher(lost, start):
-    with start() as server, server.client(timeout=WAIT_TIMEOUT) as client:
-        assert task_token(server) < max(lost.tasks)
-        assert max(numbers_of(client)) < min(lost.numbers[-1])
-        old_tokens = {token for _, token, _ in lost.numbers}
-
-        def is_repeated():
-            client.put("other", b"").result()  # This shifts the indexes against those of the lost rounds.
-            return numbers_of(client)[1] in old_tokens
-
-        assert any(is_repeated() for _ in range(15))
-
-
-def test_the_step_lifts_locks_and_revisions_at_once_and_the_task_after_a_restart(lost, start, tmp_path):
+def test_locks_revisions_and_the_task_continue_above_the_lost_numbers(lost, start):
     highest = max(*lost.numbers[-1], *lost.tasks)
-    with start() as server:
-        advance(server, tmp_path / "recovered.backup")
-        assert task_token(server) < max(lost.tasks), "a restore does not end the leadership"
-        with server.client(timeout=WAIT_TIMEOUT) as client:
-            first = numbers_of(client)
+    with start() as server, server.client(timeout=WAIT_TIMEOUT) as client:
+        first = task_token(server), *numbers_of(client)
         assert min(first) > GAP > highest
     with start() as server, server.client(timeout=WAIT_TIMEOUT) as client:
         assert min(task_token(server), *numbers_of(client)) > max(first)
@@ -91,21 +69,8 @@ def test_the_step_lifts_locks_and_revisions_at_once_and_the_task_after_a_restart
             client.put("page", b"overwritten", expect=lost.numbers[-1][0]).result()
 
 
-def test_a_client_that_arrives_before_the_restore_gets_a_low_token_and_loses_its_write(lost, start, tmp_path):
-    with start() as server, server.client(timeout=WAIT_TIMEOUT, ttl=LONG_TTL) as client:
-        hold = client.lock("report").acquire().result()
-        assert hold.token < lost.numbers[-1][1]
-        advance(server, tmp_path / "recovered.backup", between=lambda: client.put("late", b"1").result())
-        with pytest.raises(SessionEndedError):
-            client.put("later", b"1").result()
-        eventually(hold.lost.done, "the holder has learned of the restore")
-        assert client.get("late").result() is None
-
-
-def test_only_a_lock_that_the_survivor_knew_waits_for_its_holder(start, tmp_path):
+def test_only_a_lock_that_the_survivor_knew_waits_for_its_holder(start):
     """The operator must therefore wait for the longest TTL before the clients return."""
-    with start() as server:
-        advance(server, tmp_path / "recovered.backup")
     with start() as server, server.client(timeout=WAIT_TIMEOUT) as client:
         with pytest.raises(LockTimeoutError):
             client.lock("known").acquire(timeout=0).result()
@@ -133,8 +98,6 @@ def test_clients_that_kept_running_lose_their_locks_and_continue_above_the_gap(t
                 tmp_path / "n1", id="n1", address=free_addresses(1)[0], clients=port, config=config()
             )
 
-        with start("127.0.0.1:0") as private:
-            advance(private, tmp_path / "recovered.backup")
         with start(ports["n1"]):
             for client, hold in zip(clients, holds, strict=True):
                 with pytest.raises(SessionEndedError):

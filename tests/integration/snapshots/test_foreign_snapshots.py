@@ -15,7 +15,6 @@ from pyraft import Configuration, CorruptStoreError, Log, Raft
 from pyraft.core.rules import log_checksum
 from pyraft.core.state.node_state import NodeState
 from pyraft.logstore import InmemStore, LMDBStore
-from pyraft.raft import RaftInternals
 from pyraft.recovery import recover_members
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm
@@ -96,7 +95,7 @@ def test_a_newer_foreign_snapshot_does_not_replace_a_compacted_log(tmp_path, fsm
     before = log_bounds(tmp_path)
     shutil.rmtree(ours / "state", ignore_errors=True)  # A state on disk would show the mistake too.
 
-    with pytest.raises(CorruptStoreError, match=r"different clusters.*would delete entries"):
+    with pytest.raises(CorruptStoreError, match=r"different clusters.*Nothing was changed"):
         use(tmp_path, fsm, snapshots=theirs)
 
     assert log_bounds(tmp_path) == before
@@ -122,51 +121,31 @@ def test_a_recovery_checks_a_state_on_disk_before_it_deletes_the_log(tmp_path):
     assert log_bounds(tmp_path) == before
 
 
-def test_the_corrected_setting_works_after_a_start_on_an_older_foreign_snapshot(
-    tmp_path, caplog, monkeypatch
-):
-    def cluster_id(snapshots=None):
-        with histories.member(tmp_path, KvFsm, snapshots=snapshots) as raft:
-            raft.read_index(WAIT_TIMEOUT).result()
-            return raft._state.cluster_id
-
-    monkeypatch.setattr("pyraft.core.state.node_log.CHECKSUM_SAVE_INTERVAL", 4)  # Resume from the record.
+@pytest.mark.parametrize("use", [histories.member, histories.recover])
+def test_an_older_foreign_snapshot_is_refused_and_the_corrected_setting_works(tmp_path, use):
     compacted_cluster(tmp_path, KvFsm, "ours", 35)
     theirs = compacted_cluster(tmp_path / "other", KvFsm, "theirs", 40)
-    own = cluster_id()
     with pytest.raises(CorruptStoreError, match="different clusters"):
-        histories.recover(tmp_path, KvFsm, snapshots=theirs)
-    caplog.clear()
-
-    assert [cluster_id(theirs) == own, cluster_id() == own] == [False, True]
+        use(tmp_path, KvFsm, snapshots=theirs)
     histories.check(tmp_path, KvFsm)
-    assert caplog.text.count("belongs to another cluster") == 2
 
 
-@pytest.mark.parametrize("way_out", ["recover_members", "start and stop"])
-def test_a_stop_spares_the_foreign_store_and_a_recovery_names_the_way_out(tmp_path, monkeypatch, way_out):
-    def stop_stores_a_snapshot(snapshots):
-        before = FileSnapshotStore(snapshots).list()
-        with histories.member(tmp_path, KvFsm, snapshots=snapshots) as raft:
-            raft.read_index(WAIT_TIMEOUT).result()
-            RaftInternals(raft).take_last_snapshot(WAIT_TIMEOUT)
-        return FileSnapshotStore(snapshots).list() != before
-
-    monkeypatch.setattr("pyraft.core.state.node_log.CHECKSUM_SAVE_INTERVAL", 4)
-    ours = compacted_cluster(tmp_path, KvFsm, "ours", 35)
-    assert not stop_stores_a_snapshot(compacted_cluster(tmp_path / "other", KvFsm, "theirs", 40))
-    with pytest.raises(CorruptStoreError, match=f"already corrected.*{way_out}"):
-        histories.recover(tmp_path, KvFsm)
-    if way_out == "recover_members":
+def test_recover_members_replaces_a_wrongly_saved_id_but_gives_up_no_log(tmp_path):
+    def recover(snapshots):
         with closing(LMDBStore(ours)) as store:
-            recover_members(
-                "n1", store, store, FileSnapshotStore(ours), Configuration.of_voters({"n1": "n1:1"})
-            )
-    else:
-        histories.check(tmp_path, KvFsm)
-        histories.recover(tmp_path, KvFsm)
+            members = Configuration.of_voters({"n1": "n1:1"})
+            recover_members("n1", store, store, FileSnapshotStore(snapshots), members)
+
+    ours = compacted_cluster(tmp_path, KvFsm, "ours", 35)
+    theirs = compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100)
+    with pytest.raises(CorruptStoreError, match="different clusters"):
+        recover(theirs)
+    with closing(LMDBStore(ours)) as store, closing(LMDBStore(theirs)) as other:
+        store.set(b"LogChecksum", other.get(b"LogChecksum"))
+    with pytest.raises(CorruptStoreError, match="recover_members"):
+        histories.member(tmp_path, KvFsm)
+    recover(ours)
     histories.check(tmp_path, KvFsm)
-    assert stop_stores_a_snapshot(ours)
 
 
 @either_state
@@ -198,10 +177,10 @@ def test_a_recovery_without_the_state_machine_continues_after_its_own_snapshot(t
     histories.check(tmp_path, KvFsm)
 
 
-def test_a_foreign_snapshot_only_warns_if_the_log_is_empty(tmp_path, caplog):
+def test_a_foreign_snapshot_is_refused_even_if_the_log_is_empty(tmp_path):
     histories.recovery_after_an_interrupted_restore(tmp_path, KvFsm)
-    histories.recover(tmp_path, KvFsm, compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100))
-    assert "belongs to another cluster" in caplog.text
+    with pytest.raises(CorruptStoreError, match="different clusters"):
+        histories.recover(tmp_path, KvFsm, compacted_cluster(tmp_path / "other", KvFsm, "theirs", 100))
 
 
 def test_checksums_that_omit_the_first_entry_identify_no_cluster():

@@ -157,8 +157,8 @@ MUTANTS = [
     Mutant(
         "compaction-not-resumed-at-startup",
         "core/node.py",
-        "if not context.state.log.has_foreign_snapshot:",
-        "if False:",
+        "context.compact()  # The previous run",
+        "pass  # The previous run",
         "a crash between saving a snapshot and compacting the log leaves the log uncompacted",
     ),
     Mutant(

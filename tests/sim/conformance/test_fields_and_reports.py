@@ -171,7 +171,7 @@ def test_log_store_that_drops_or_swaps_fields_is_rejected(kind, names, monkeypat
 def test_snapshot_store_that_damages_fields_is_rejected(kind, names, monkeypatch, tmp_path):
     class Lossy(InmemSnapshotStore):
         def list(self):
-            if names in (("version",), ("lineage",)):  # Their defaults are valid.
+            if names == ("version",):  # Its default is valid.
                 return [replace(m, **{names[0]: getattr(m, names[0]) * 2}) for m in super().list()]
             return damaged(super().list(), kind, names)
 

@@ -231,13 +231,16 @@ def clock_reset(pair):
 
 
 def recovery(pair):
+    """Without a gap, which is a restore and would close the sessions."""
     pair.leader.snapshot().result(WAIT_TIMEOUT)
     pair.populate("b")
     expected, members, path = pair.state(), pair.leader._state.configuration, pair.path / "n1"
     pair.close()
     fsm, transport = Sessions(pair.kind(), store=True), InmemTransport(InmemNetwork(), "n1")
     with closing(LMDBStore(path)) as store:
-        recover_cluster(config(local_id="n1"), fsm, store, store, FileSnapshotStore(path), transport, members)
+        recover_cluster(
+            config(local_id="n1"), fsm, store, store, FileSnapshotStore(path), transport, members, advance=0
+        )
     pair.restart()
     return expected
 
