@@ -254,7 +254,8 @@ def test_bad_advance_changes_nothing(tmp_path, lost):
         for advance in -1, 1.5, True, "1", 2**61 + 1:
             with pytest.raises(ConfigError, match="advance must be an integer"):
                 server.raft.restore(backup, advance=advance)
-        pyraft("restore", backup, "--advance", 2**61 + 1, "--yes", servers=[server], code=2)
+        with pytest.raises(SystemExit, match="2"):
+            pyraft("restore", backup, "--advance", 2**61 + 1, "--yes", servers=[server])
         assert server.raft.status().snapshot_index == 0
 
         pyraft("restore", backup, "--advance", 2**61, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])

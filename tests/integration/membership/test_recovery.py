@@ -87,9 +87,9 @@ def test_two_of_three_servers_continue_after_recovery(writes, snapshot_after):
         survivors = Configuration.of_voters({member.id: member.address for member in left})
         ballots = [load_hard_state(member.store) for member in left]
         for member in left:
+            before = member.snapshots.list()
             recover(member, survivors)
-            assert member.store.last_index() == 0
-            assert member.snapshots.list()[0].configuration == survivors
+            assert member.snapshots.list() == before  # A snapshot would commit this server's own log.
         for member, before in zip(left, ballots, strict=True):
             assert load_hard_state(member.store).term > before.term  # so that no earlier vote counts
 
@@ -293,7 +293,7 @@ def recovered_at_an_old_snapshots_position(home, monkeypatch=None):
     member = cluster.members["n1"]
     last = member.store.get_log(member.store.last_index())
     lost = Configuration.of_voters({"n1": member.address, "n2": "n2.test:1", "n3": "n3.test:1"})
-    recover(member, lost)  # writes a snapshot of the entire log
+    recover(member, Configuration.of_voters({"n1": member.address}))  # writes a snapshot of the entire log
     before = member.snapshots.list()[0]
     with snapshots.create(
         1, last.index, last.term, lost, last.index, InmemTransport(InmemNetwork(), "n1:1")
@@ -737,7 +737,7 @@ def test_uncompacted_log_still_needs_recovery_snapshot_for_its_members(tmp_path)
         cluster.start().write(3)
         member = cluster.members["n1"]
         cluster.stop("n1")
-        recover_halfway(member, Configuration.of_voters({"n1": member.address, "n2": "elsewhere:1"}))
+        recover_halfway(member, Configuration.of_voters({"n1": "elsewhere:1"}))
         corrupt(tmp_path, snapshots.list()[0].id)
 
         with pytest.raises(CorruptStoreError, match="none of the snapshots can be restored"):
@@ -813,26 +813,18 @@ def recovered(cluster, id, last):
     recover(member, Configuration.of_voters(cluster.addresses))
 
 
-def test_survivor_recovered_with_different_log_stops_and_is_not_counted():
-    """This is an incorrect way to recover a cluster, but no acknowledged write may be lost."""
-    with Cluster(settings=config(trailing_logs=0)) as cluster:
+def test_longest_log_wins_although_its_server_starts_last():
+    with Cluster(settings=config(0.1, trailing_logs=0)) as cluster:
         for id, last in (("n1", 10), ("n2", 10), ("n3", 14)):
             recovered(cluster, id, last)
-        cluster.start("n2", "n1")  # n1 has the later term and campaigns first
-        leader = cluster.leader()
-        cluster.write(1, among=["n1", "n2"])
-        assert leader.store.last_index() < 14  # still below the index of n3's snapshot
+        cluster.start("n2", "n1")
+        first = cluster.members["n1"]
+        eventually(lambda: "lacks the vote of n3." in str(first.raft.status().problems), "n1 waits for n3")
 
         cluster.start("n3")
 
-        failure = eventually(lambda: cluster.members["n3"].raft.failure, "n3 stops with an error")
-        assert "recovered manually" in str(failure)
-        assert "move its data directory away" in str(failure)
-        assert leader.raft.status().peers["n3"].match <= 10
-        assert cluster.members["n3"].fsm.applied == [
-            b"old %d" % n for n in range(2, 15)
-        ]  # the two histories are not mixed
-        cluster.write(3, among=["n1", "n2"])
+        first.raft.read_index(WAIT_TIMEOUT).result()
+        assert first.fsm.applied == [b"old %d" % n for n in range(2, 15)]
 
 
 # -- member files --

@@ -267,9 +267,8 @@ DISSERTATION = Suite(
         (
             "non-voting-candidate-counts-itself",
             "core/roles/candidate.py",
-            "        if not is_elected(self._node.state.configuration, self._votes):",
-            "        voters = self._node.state.configuration.voters\n"
-            "        if len(self._votes) < len(voters) // 2 + 1:",
+            "not is_elected(self._node.state.configuration, self._votes):",
+            "len(self._votes) < len(self._node.state.configuration.voters) // 2 + 1:",
         ),
         (
             "unreachable-server-abandoned-early",

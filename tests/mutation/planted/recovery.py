@@ -156,4 +156,35 @@ NO_NEW_CLUSTER = Suite(
     ),
 )
 
-SUITES = (RECOVERY, NO_NEW_CLUSTER)
+RISING_TOKENS = Suite(
+    "tokens keep rising after a recovery or a foreign restore, and the newest log wins",
+    ("tests/integration/lifecycle/test_rising_tokens.py", "tests/sim/safety/test_recoveries.py"),
+    (
+        (
+            "writes-pass-the-gap",
+            "core/leader/append.py",
+            "self._restore.is_active or self._leadership.gap_end",
+            "self._restore.is_active",
+        ),
+        (
+            "gap-is-not-inherited",
+            "core/state/node_state.py",
+            "gap_end = marked_gap_end(entry)",
+            "gap_end = 0",
+        ),
+        (
+            "majority-wins-the-first-election",
+            "core/roles/first_election.py",
+            "        if self._had_leader:\n",
+            "        if True:\n",
+        ),
+        (
+            "foreign-backup-leaves-no-gap",
+            "core/rules/gap.py",
+            " or are_different_clusters(lineage, own_lineage)",
+            "",
+        ),
+    ),
+)
+
+SUITES = (RECOVERY, RISING_TOKENS, NO_NEW_CLUSTER)

@@ -98,8 +98,8 @@ SNAPSHOTS = Suite(
         (
             "main-thread-syncs-user-restore",
             "core/snapshot/user_restore.py",
-            "            sink.flush()\n            self._user_code.leave()",
-            "            self._user_code.leave()",
+            "    sink.flush()\n    members = ",
+            "    members = ",
         ),
         (
             "unreadable-backup-replaces-log",

@@ -10,21 +10,21 @@ FSM_REUSE = Suite(
     (
         (
             "used-fsm-accepted",
-            "core/state/problems.py",
+            "core/state/fsm_users.py",
             "if is_changed:",
             "if False:",
         ),
         (
             "wrapped-fsm-not-recognized",
-            "core/state/problems.py",
+            "core/state/fsm_users.py",
             "return inner if isinstance(inner, FSM) else fsm",
             "return fsm",
         ),
         (
             "fsm-shared-by-two-servers",
-            "core/state/problems.py",
-            "    user = _users.setdefault(id(fsm), server)\n",
-            "    user = server\n",
+            "core/state/fsm_users.py",
+            "    _users[id(fsm)] = server\n",
+            "",
         ),
     ),
 )

@@ -198,11 +198,9 @@ MUTANTS = [
     Mutant(
         "election-needs-previous-quorum",
         "core/roles/candidate.py",
-        "        if not is_elected(self._node.state.configuration, self._votes):\n            return None\n",
-        "        known = self._node.state.configurations\n"
-        "        if not all(is_elected(config, self._votes) for config in (known.latest, "
-        "known.committed) if config.servers):\n"
-        "            return None\n",
+        "not is_elected(self._node.state.configuration, self._votes):",
+        "not all(is_elected(config, self._votes) for config in (self._node.state.configurations.latest, "
+        "self._node.state.configurations.committed) if config.servers):",
         "a quorum cannot elect a leader if its members have not learned that the last change was committed",
     ),
     Mutant(

@@ -8,15 +8,15 @@ MUTANTS = (
     Mutant(
         "leadership-on-stale-state",
         "_raft/leaderships.py",
-        "fsm.applied.index >= current.first_index and current.alive",
+        "fsm.applied.index >= tenure.token and current.alive",
         "current.alive",
         "§8: a new leader's state machine may lack acknowledged writes",
     ),
     Mutant(
         "leadership-not-woken-by-apply",
         "_raft/leaderships.py",
-        "current.first_index, self._waiters.notify)",
-        "current.first_index, lambda: None)",
+        "tenure.token, self._waiters.notify)",
+        "tenure.token, lambda: None)",
         "the election wakes the iterator before the term's first entry is applied",
     ),
     Mutant(

@@ -66,6 +66,7 @@ class CorrectStore(SnapshotStore):
             sink.meta.configuration,
             sink.meta.configuration_index,
             len(sink.state),
+            lineage=sink.lineage,
         )
         self.kept[sink.id] = meta, sink.state
         for id in sorted(self.kept, key=self.age)[:-2]:
