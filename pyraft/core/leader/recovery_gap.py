@@ -23,8 +23,8 @@ _PAUSE_FACTOR = 4
 _MAX_PAUSE_SECONDS = 60.0
 _WAITING = "writes wait until this recovered server has copied its state, so that fencing tokens keep rising"
 _IN_DOUBT = (
-    f"{_WAITING}. The replay of the log has changed, and the copy would make the changed state permanent. Restart "
-    "with the code that wrote the log"
+    f"{_WAITING}. The state is wrong or its replay has changed, and the copy would make that permanent. Restart "
+    "with the code that wrote the log. To keep this state instead, stop the server and run `pyraft accept DIR`"
 )
 _WAY_OUT = (
     "Fix the cause; the server keeps trying. If that is impossible, stop the server and run `pyraft recover` with "

@@ -137,3 +137,13 @@ def test_replay_with_equal_results_is_compared_with_a_verified_digest(tmp_path, 
         odd = cluster.start("n1").members["n1"].raft
         eventually(lambda: not is_refusing(odd))
         assert total(odd) == 5
+
+
+def test_recovered_server_keeps_its_log_until_the_changed_replay_is_accepted(serve, tmp_path, capsys):
+    pyraft(capsys, "recover", tmp_path, "--yes", "--no-copy")
+    with serve(Tally(2)) as raft:
+        eventually(lambda: any("would make that permanent" in problem for problem in raft.status().problems))
+
+    pyraft(capsys, "accept", tmp_path)
+    with serve(Tally(2)) as raft:
+        assert raft.apply(b"1", WAIT_TIMEOUT, forward=True).result() == "12"

@@ -93,7 +93,7 @@ def test_command_that_was_accepted_before_the_verdict_has_no_result_and_is_not_c
         odd.fsm.hidden = b"x"
         leader.raft.verify_state(4)
         futures = []
-        while not is_refusing(odd):
+        while not is_refusing(odd) and len(futures) < 1000:
             futures.append(odd.raft.apply(COMMAND, 2, forward=True))
             cluster.run(0.0005)
 
