@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Event, Thread
 from typing import Any
 
-from pyraft import NotAppliedError, Raft, RaftError, Store, cli
+from pyraft import Config, NotAppliedError, Raft, RaftError, Store, cli
 from pyraft.testing.sim_kv import KvFsm, encode_command
 
 TIMEOUT = 10.0  # The default of the HTTP API.
@@ -68,7 +68,13 @@ def run_library(path: str, id: str, clients: str, members: str) -> None:
     bootstrap = dict(pair.split("=") for pair in members.split(","))
     host, port = clients.split(":")
     with Raft.open(
-        path, id=id, address=bootstrap[id], fsm=KvFsm(), bootstrap=bootstrap, tls=False
+        path,
+        id=id,
+        address=bootstrap[id],
+        fsm=KvFsm(),
+        bootstrap=bootstrap,
+        tls=False,
+        config=Config(allow_new_cluster=True),
     ) as Handler.raft:
         ThreadingHTTPServer.request_queue_size = 128
         Thread(target=ThreadingHTTPServer((host, int(port)), Handler).serve_forever, daemon=True).start()

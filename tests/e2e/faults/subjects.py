@@ -38,7 +38,15 @@ class Member(Process):
 
     def program(self) -> list[str]:
         options = ["--id", self.id, "--clients", self.clients, "--members", self.members]
-        return [*_PROGRAM, "serve", str(DATA / self.id), *options, "--insecure", "--no-tls"]
+        return [
+            *_PROGRAM,
+            "serve",
+            str(DATA / self.id),
+            *options,
+            "--insecure",
+            "--no-tls",
+            "--set=allow_new_cluster=true",
+        ]
 
     def put(self, key: str, value: bytes) -> None:
         self.request("PUT", f"/v1/keys/{key}", value)

@@ -17,6 +17,7 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses
+from tests.support.state_machines import Counter
 
 NOW = 1_800_000_000_000_000  # microseconds
 LARGE = 10**15
@@ -113,6 +114,23 @@ def test_last_copy_is_read_and_backed_up_on_a_full_disk_and_takes_writes_later(t
         store.is_full = False
         held.result(WAIT_TIMEOUT)
         assert held.index > LARGE
+
+
+class Stricter(Counter):
+    def apply(self, log):
+        raise ValueError("a new rule")
+
+
+def test_gap_waits_until_a_changed_replay_is_repaired(tmp_path):
+    with member(tmp_path, fsm=Counter) as raft:
+        raft.apply(b"5", WAIT_TIMEOUT, forward=True).result()
+    recover(tmp_path)
+    with member(tmp_path, fsm=Stricter) as raft:
+        wait_for_problem(raft, "the copy would make the changed state permanent")
+        assert raft.last_index < 10
+    with member(tmp_path, fsm=Counter) as raft:
+        assert raft.apply(b"1", WAIT_TIMEOUT, forward=True).result() == 6
+        assert raft.last_index > LARGE
 
 
 def test_first_election_names_a_voter_that_is_down_or_was_not_recovered(tmp_path):

@@ -60,7 +60,7 @@ def start(tmp_path):
         """Start the server "cluster.id". An n1 founds its cluster, and the others wait to be added."""
         id, transport = name.partition(".")[2], transports[kind](name)
         options = {"bootstrap": {id: transport.local_address}} if id == "n1" else {}
-        settings = config(STABLE_TIMEOUT if id == "n1" else 5.0, trailing_logs=0)
+        settings = config(STABLE_TIMEOUT if id == "n1" else 5.0, trailing_logs=0, allow_new_cluster=True)
         raft = Raft.open(
             tmp_path / name, id=id, fsm=Recorder(), transport=transport, config=settings, **options
         )
