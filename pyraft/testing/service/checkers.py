@@ -63,10 +63,12 @@ def check_writes(run: Evidence) -> None:
 
 def _find_state(timeline: Timeline, found: Keys, key: str | None, first: int, time: float) -> int | None:
     """Return the first index from ``first`` on that was committed by ``time`` and explains a read."""
-    for index in range(first, timeline.index_at(time) + 1):
+    index, last = first, timeline.index_at(time)
+    while index <= last:
         keys = timeline.keys[index]
         if keys == found if key is None else keys.get(key) == found.get(key):
             return index
+        index = timeline.keys.after(index)  # A restore may skip far too many indexes to visit them.
     return None
 
 
