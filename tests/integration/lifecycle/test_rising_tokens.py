@@ -126,7 +126,7 @@ def test_gap_waits_until_a_changed_replay_is_repaired(tmp_path):
         raft.apply(b"5", WAIT_TIMEOUT, forward=True).result()
     recover(tmp_path)
     with member(tmp_path, fsm=Stricter) as raft:
-        wait_for_problem(raft, "the copy would make the changed state permanent")
+        wait_for_problem(raft, "the copy would make that permanent")
         assert raft.last_index < 10
     with member(tmp_path, fsm=Counter) as raft:
         assert raft.apply(b"1", WAIT_TIMEOUT, forward=True).result() == 6
