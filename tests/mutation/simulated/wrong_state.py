@@ -33,8 +33,8 @@ MUTANTS = (
     Mutant(
         name="wrong-state-is-sent-as-a-snapshot",
         file="core/replication/snapshot_sender.py",
-        before="        if self._may_have_wrong_snapshot():\n",
-        after="        if False:\n",
+        before="        return fsm.refusal.verdict is not None or (",
+        after="        return (",
         source="a member with a wrong state can still win an election",
         workload="divergence",
         script="tests/sim/scenarios/test_wrong_state.py",

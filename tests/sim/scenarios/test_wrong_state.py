@@ -152,7 +152,9 @@ def test_wrong_leader_sends_no_snapshot():
         refusal.set_verdict(None)  # as if the snapshot had preceded the verdict
         odd.raft.snapshot().result(5)
         refusal.set_verdict(verdict)
+        cluster.run(0.5)
         cluster.crash(other)
+        cluster.restart(odd)  # It forgets the report, but not the verdict.
         cluster.restart(behind)
 
         cluster.run_until(lambda: cluster.current_leader() is odd)
