@@ -197,7 +197,9 @@ class Operator:
         except AssertionError:
             raise AssertionError(f"pyraft status --strict: {self._run('status', '--strict')[1]}") from None
         if len(self.members) > 1:
-            self._succeed("verify")
+            code, output = self._run("verify")
+            # The guide lets a rollout continue while members have different attributes.
+            assert code == 0 or (code == 1 and "different attributes" in output), f"pyraft verify: {output}"
 
     def _check_code(self, backup, module):
         self._succeed("check", backup, "--fsm", f"{module.__name__}:App")
