@@ -33,7 +33,7 @@ class StoredFields(set[str]):
 def is_id_or_time(plain: Any) -> bool:
     """Return whether an encoded value is a UUID, the text of a UUID, or a datetime."""
     if type(plain) is str:
-        return len(plain) <= 64 and _UUID.fullmatch(plain) is not None
+        return 32 <= len(plain) <= 64 and _UUID.fullmatch(plain) is not None
     return type(plain) is dict and len(plain) == 1 and ("$UUID" in plain or "$datetime" in plain)
 
 
@@ -51,25 +51,17 @@ def records_in(plain: Any) -> Iterator[tuple[dict[Any, Any], list[Any]]]:
                     yield content, marks if type(marks) is list else []
 
 
-def _ids_and_times(arguments: list[Any]) -> Iterator[tuple[Any, Any, bool]]:
-    """Yield the name and the value of each such field that is not at its default, and whether it was generated."""
+def hash_of_ids(arguments: list[Any]) -> tuple[bytes, bool]:
+    """Return a hash of the IDs and times in the records among encoded arguments, and whether one was generated.
+
+    A field at its default does not count, because another release of the caller may lack it.
+    """
+    parts, is_generated = [], False
     for content, marks in records_in(arguments):
         for position, (name, item) in enumerate(content.items()):
             if is_id_or_time(item) and position not in marks:
-                yield name, item, name in marks
-
-
-def generates_ids(arguments: list[Any]) -> bool:
-    """Return whether a record among the encoded arguments has generated an ID or a time."""
-    return any(is_generated for _, _, is_generated in _ids_and_times(arguments))
-
-
-def hash_of_ids(arguments: list[Any]) -> bytes:
-    """Return a hash of the IDs and times in the records among the encoded arguments."""
-    parts = []
-    for name, item, _ in _ids_and_times(arguments):
-        value = item if type(item) is str else next(iter(item.values()))
-        parts.append(
-            pack([name, value[:1] if type(value) is list else value])
-        )  # A dump in JSON loses the zone.
-    return sha256(b"".join(sorted(parts))).digest()
+                value = item if type(item) is str else next(iter(item.values()))
+                # A dump in JSON loses the zone.
+                parts.append(pack([name, value[:1] if type(value) is list else value]))
+                is_generated |= name in marks
+    return sha256(b"".join(sorted(parts))).digest(), is_generated

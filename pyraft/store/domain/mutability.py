@@ -202,9 +202,9 @@ def changing_type(value: Any) -> type | None:
         kind: Any = type(item)
         if content is None:
             if not is_constant(item):
-                return kind
+                return type(item)
         elif issubclass(kind, defaultdict) or (not is_record_type(kind) and _changes_itself(kind)):
-            return kind
+            return type(item)
     return None
 
 
