@@ -6,7 +6,7 @@ from argparse import ArgumentParser
 from typing import Any
 
 _GROUPS = {
-    "run servers": "dev serve init",
+    "run servers": "dev serve init ca",
     "operate a cluster": "status members verify migrate backup restore",
     "use keys, locks and queues": "get put delete add list watch export import lock locks queue",
     "inspect or repair a stopped server": "check log accept rewind recover",

@@ -217,6 +217,11 @@ def member(id, answers=True, role="follower", **more):
     return {**about, "leader": "a", "last_index": 5000, "commit_index": 5000, "applied_index": 5000, **more}
 
 
+def missing(**causes):
+    texts = {id: f"{id} at {id}:7000 is missing for {cause}" for id, cause in causes.items()}
+    return {"problems": [*texts.values()], "unreachable": texts}
+
+
 LEADER = member("a", role="leader")
 
 
@@ -243,7 +248,7 @@ LEADER = member("a", role="leader")
         ),
         ([LEADER, member("c", last_index=100, write=0.01, late=0.4)], "ill", "short of CPU time"),
         (
-            [LEADER | {"problems": ["c at c:7000 is missing for 9 s: no answer"]}, member("c", write=9.5)],
+            [LEADER | missing(c="9 s: no answer"), member("c", write=9.5)],
             "ill",
             "c is reachable but cannot keep up: its disk is slow (the latest write took 9.5 s",
         ),
@@ -294,9 +299,7 @@ def test_health_assessment_describes_the_cluster_state(members, state, words):
 
 
 def test_slow_member_is_not_also_reported_as_unreachable():
-    message = {
-        "problems": ["c at c:7000 is missing for 9 s: no answer", "b at b:7000 is missing for 9 s: refused"]
-    }
+    message = missing(c="9 s: no answer", b="9 s: refused")
     wrong = assess("a", [LEADER | message, member("b", False), member("c", write=9.5)], []).wrong
     assert [text[:10] for text in wrong] == ["a: b at b:", "c is reach"]
 
@@ -324,10 +327,9 @@ def test_lagging_member_is_listed_as_degraded():
 
 
 def test_problem_reported_by_several_members_is_listed_once():
-    message = "c at c:7000 is missing for {} s: refused"
     members = [
-        LEADER | {"problems": [message.format(3)]},
-        member("b", problems=[message.format(4)]),
+        LEADER | missing(c="3 s: refused"),
+        member("b", **missing(c="4 s: refused")),
         member("c", False),
     ]
     assert assess("b", members, []).wrong == ["a, b: c at c:7000 is missing for 3 s: refused"]

@@ -46,7 +46,7 @@ def test_snapshot_with_a_newer_version_is_rejected_with_advice():
 
 
 def test_custom_snapshot_may_start_with_the_upgrade_notice():
-    state = state_of(at_version(2).fsm)
+    state = b"upgrade-pyraft\n" + state_of(at_version(2).fsm)
     table, rest = session_snapshot.read(io.BytesIO(state), is_store=False)
     assert (table.version, rest.read()) == (1, state)
 

@@ -96,7 +96,7 @@ MUTANTS = [
         "attempts-deposed-leader-forwards-again",
         "server/gateway/gateway.py",
         "if (outcome.kind == NOT_LEADER and now()",
-        "if (outcome.kind != OK and not self._is_leader() and now()",
+        "if (outcome.kind != 0 and not self._is_leader() and now()",
         "the next leader may commit the entries of a leader that has stepped down",
         workload="service",
     ),
