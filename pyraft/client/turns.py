@@ -64,9 +64,8 @@ class Turns:
         self._worker.submit(partial(self._start_next, key))
 
     def _start_next(self, key: str) -> None:
-        while (
-            True
-        ):  # Every start fails at once if the client is closed, and recursion would exhaust the stack.
+        # Every start fails at once if the client is closed, and recursion would exhaust the stack.
+        while True:
             with self._lock:
                 if not self._waiting[key]:
                     del self._waiting[key]

@@ -108,9 +108,7 @@ def _list(options: Namespace, path: str, field: str, **parameters: object) -> li
             page = _download(client, target(limit="all", timeout=options.timeout / 2))
             rows = page[field]
         except RejectedError as error:
-            if (
-                error.code != USAGE
-            ):  # A member of the previous release rejects this limit, and has only pages.
+            if error.code != USAGE:  # The previous release rejects this limit, and has only pages.
                 raise
     while "after" in page:
         page = client.get_json(target(after=page["after"]))

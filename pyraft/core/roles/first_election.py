@@ -32,10 +32,8 @@ class FirstElection:
         """Ask ``voter`` about its log, and return whether to request its vote. Blocks on the network."""
         try:
             response = self._node.ask_standing(voter, timeout)
-        except RaftError:
-            return (
-                True  # A hashicorp/raft server does not know the request. The vote reports any other failure.
-            )
+        except RaftError:  # A Go server does not know the request. The vote reports any other failure.
+            return True
         if not isinstance(response, StandingResponse):
             return True
         if not response.last_log:

@@ -95,9 +95,8 @@ def _undeclared_attributes(schema: Schema) -> set[str]:
     records = [*filter(is_record_type, schema.types.names)]
     models = [*filter(is_pydantic, records)]
     from_commands: set[str] = set()
-    if (
-        models and models == records
-    ):  # A dataclass keeps any attribute, and the code does not show which gets it.
+    # A dataclass keeps any attribute, and the code does not show which gets it.
+    if models and models == records:
         from_commands = assigned_names(schema.cls, schema.named_by_commands)
         from_commands -= {name for model in models for name in stored_names(model)}
     return {

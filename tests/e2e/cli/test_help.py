@@ -16,7 +16,10 @@ def test_help_has_each_command_once_in_a_group_and_fits_the_terminal(monkeypatch
     text, parser = capsys.readouterr().out, make_parser()
 
     assert sorted(re.findall(r"(?m)^  (\w+) +\w", text)) == sorted(parser.commands.choices)
-    assert re.search(r"run servers:\n  dev [^:]*\n  serve +run a server\n\noperate a cluster:\n", text)
+    assert re.search(
+        r"run servers:\n  dev [^:]*\n  serve +run a server\n  init [^:]*\n  ca [^:]*\n\noperate a cluster:\n",
+        text,
+    )
     assert text.startswith(parser.format_usage()) and "\n  --version" in text
     assert max(map(len, text.splitlines())) <= columns
 

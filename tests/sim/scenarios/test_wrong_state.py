@@ -54,6 +54,17 @@ def convict(cluster, *servers):
     cluster.run_until(lambda: all(map(is_refusing, servers)))
 
 
+def test_leader_gets_no_task_while_its_state_is_wrong():
+    with start(size=1) as cluster:
+        raft = cluster.leader().raft
+        refusal, leaderships = RaftInternals(raft).refusal, raft.leaderships()
+
+        refusal.set_replay("its replay has changed")
+        assert leaderships._take() is None
+        refusal.set_replay("")
+        assert leaderships._take().token
+
+
 @pytest.mark.parametrize(
     "call",
     [
