@@ -33,12 +33,12 @@ OTHER_CLUSTER = RpcHeader("\0other cluster")
 
 
 class _Request:
-    """The cluster ID that any request can carry.
+    """The cluster ID and the generations that any request can carry.
 
-    It is not a dataclass field. A custom codec may omit it, and the messages of a codec that sends every field lack it.
+    They are not dataclass fields. A custom codec may omit it, and the messages of a codec that sends every field lack it.
     """
 
-    __slots__ = ("_cluster_id",)
+    __slots__ = ("_cluster_id", "_generations")
 
     @property
     def cluster_id(self) -> bytes:
@@ -48,6 +48,17 @@ class _Request:
     def name_cluster(self, cluster_id: bytes) -> Self:
         """Set ``cluster_id`` in place and return this request. Copies and comparisons ignore the value."""
         object.__setattr__(self, "_cluster_id", cluster_id)
+        return self
+
+    @property
+    def generations(self) -> bytes:
+        """Which data directory of each server is the latest, as far as the sender knows. It may be ``b""``."""
+        return getattr(self, "_generations", b"")
+
+    def name_generations(self, generations: bytes) -> Self:
+        """Set ``generations`` in place and return this request. Copies and comparisons ignore the value."""
+        if generations:
+            object.__setattr__(self, "_generations", generations)
         return self
 
 

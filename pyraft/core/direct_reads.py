@@ -13,8 +13,8 @@ which relies on these rules:
 - Another leader may exist, for example after a transfer. Only responses in the leader's term count, and the
   leader checks its own term and role after the last one.
 - A round needs a committed configuration in which the leader votes, and the same configuration when it ends.
-- A response with another server ID or from a foreign log does not count. A peer with an empty disk gets the same
-  heartbeat as in a regular round, and counts in the same way.
+- A response with another server ID or from a foreign log does not count. Neither does a peer whose directory
+  awaits its admission, because it does not respond in the leader's term.
 - No round starts or succeeds during a user restore. A read completes directly only if its index is applied, no
   restore is staged, and none has moved the state past that index. Otherwise the FSM thread completes it.
 
@@ -33,6 +33,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import NamedTuple
@@ -66,6 +67,7 @@ class _Channel:
     def __init__(self, replication: PeerReplication, request: AppendEntriesRequest) -> None:
         self.replication = replication
         self.request = request
+        self.generations = b""  # those that ``request`` is known to carry
         self.pipeline: AppendPipeline | None = None
         self.sent_at: float | None = None  # when the request in flight was sent
         self.is_prompt = False  # whether the latest response arrived within ROUND_TIMEOUT
@@ -155,6 +157,8 @@ class DirectReads:
         if sender is None or request.term != self._leadership.term or sender.is_foreign:
             return None
         if request.header.addr != sender.peer.address:  # A server that was replaced may still use the ID.
+            return None
+        if self._node.state.generations.is_sender_superseded(request.header.id, request.generations):
             return None
         return sender if sender.may_send() else None
 
@@ -309,6 +313,10 @@ class DirectReads:
 
     def _send(self, channel: _Channel) -> None:
         assert channel.pipeline is not None
+        if (generations := self._node.state.encode_generations()) != channel.generations:
+            # This needs a new object, because a transport caches the encoding of a request.
+            request = replace(channel.request).name_cluster(channel.request.cluster_id)
+            channel.request, channel.generations = request.name_generations(generations), generations
         try:
             channel.pipeline.send(channel.request)
         except (RaftError, OSError):

@@ -176,6 +176,8 @@ def on_install_snapshot(
     if request.term < state.hard_state.term:
         return InstallSnapshotResponse(node.header, state.hard_state.term, False)
     state.adopt_term(request.term)
+    if isinstance(rejection := node.admission.check(request), TransportError):
+        return rejection
     persist_max_lease(node)
     node.record_leader_contact(request)
     if state.hard_state.catch_up is None and state.is_pristine:

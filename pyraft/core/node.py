@@ -204,6 +204,7 @@ class Node:
             self.coordinator.channel,
             self.code_versions.channel,
             self.session_support.channel,
+            self.context.admission.channel,
         )
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.reads.retry_with(self.reader.resubmit)

@@ -180,6 +180,8 @@ def on_append_entries(
     if request.term < state.hard_state.term or not request.term:  # Step 1.
         return _append_reply(node, success=False)
     state.adopt_term(request.term)
+    if (rejection := node.admission.check(request)) is not None:
+        return rejection
     persist_max_lease(node)
     node.record_leader_contact(request)
     is_heartbeat = request.is_heartbeat
@@ -265,7 +267,8 @@ def on_request_vote(node: NodeContext, request: RequestVoteRequest) -> RequestVo
         hard_state = decide_vote(before, state.log.last, members, candidate, request.term, candidate_last)
         hard_state = with_current_max_lease(node, hard_state)
         state.save_hard_state(hard_state)
-        granted = grants_vote(hard_state, candidate, request.term)
+        # A repeated vote needs the log comparison too: the candidate may have returned to an older directory.
+        granted = grants_vote(hard_state, candidate, request.term) and state.log.last <= candidate_last
         if granted:
             # Restart the election timer to give the candidate time to win (§5.2).
             node.voted_at = node.runtime.now()
@@ -324,6 +327,7 @@ def handle_heartbeat_fast(node: NodeContext, request: AppendEntriesRequest) -> A
         request.term != state.hard_state.term
         or state.role is not RaftState.FOLLOWER
         or state.leader != (header.id or header.addr, header.addr)
+        or request.generations != state.generations.accepted
         or check_version(header) is not None
     ):
         return None
@@ -584,5 +588,7 @@ def with_sender(request: R, members: Configuration) -> R:
         return request
     for server in members.servers:
         if server.address == header.addr:
-            return replace(request, header=replace(header, id=server.id))
+            named = replace(request, header=replace(header, id=server.id))
+            named.name_generations(request.generations)
+            return named
     return request

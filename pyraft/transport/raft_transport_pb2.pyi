@@ -21,10 +21,12 @@ class RPCHeader(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., id: _Optional[bytes] = ..., addr: _Optional[bytes] = ...) -> None: ...
 
 class ClusterName(_message.Message):
-    __slots__ = ("cluster_id",)
+    __slots__ = ("cluster_id", "generations")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GENERATIONS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
-    def __init__(self, cluster_id: _Optional[bytes] = ...) -> None: ...
+    generations: bytes
+    def __init__(self, cluster_id: _Optional[bytes] = ..., generations: _Optional[bytes] = ...) -> None: ...
 
 class Log(_message.Message):
     __slots__ = ("index", "term", "type", "data", "extensions", "appended_at")
@@ -57,7 +59,7 @@ class Log(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., type: _Optional[_Union[Log.LogType, str]] = ..., data: _Optional[bytes] = ..., extensions: _Optional[bytes] = ..., appended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class AppendEntriesRequest(_message.Message):
-    __slots__ = ("rpc_header", "term", "leader", "prev_log_entry", "prev_log_term", "entries", "leader_commit_index", "lineage", "lease", "outcomes")
+    __slots__ = ("rpc_header", "term", "leader", "prev_log_entry", "prev_log_term", "entries", "leader_commit_index", "lineage", "lease", "outcomes", "generations")
     RPC_HEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +70,7 @@ class AppendEntriesRequest(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    GENERATIONS_FIELD_NUMBER: _ClassVar[int]
     rpc_header: RPCHeader
     term: int
     leader: bytes
@@ -78,7 +81,8 @@ class AppendEntriesRequest(_message.Message):
     lineage: bytes
     lease: int
     outcomes: bytes
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., leader: _Optional[bytes] = ..., prev_log_entry: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Log, _Mapping]]] = ..., leader_commit_index: _Optional[int] = ..., lineage: _Optional[bytes] = ..., lease: _Optional[int] = ..., outcomes: _Optional[bytes] = ...) -> None: ...
+    generations: bytes
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., leader: _Optional[bytes] = ..., prev_log_entry: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Log, _Mapping]]] = ..., leader_commit_index: _Optional[int] = ..., lineage: _Optional[bytes] = ..., lease: _Optional[int] = ..., outcomes: _Optional[bytes] = ..., generations: _Optional[bytes] = ...) -> None: ...
 
 class RawEntries(_message.Message):
     __slots__ = ("entries",)

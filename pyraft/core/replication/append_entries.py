@@ -41,7 +41,9 @@ class RequestBuilder:
         replication: PeerReplication,
         log: NodeLog,
         throttle: CatchUpThrottle,
+        generations: Callable[[], bytes] = bytes,
     ) -> None:
+        self._generations = generations
         self._runtime = runtime
         self._header = header
         self._replication = replication
@@ -84,6 +86,8 @@ class RequestBuilder:
         # implementation could otherwise commit stale entries of its own beyond that point.
         commit = min(commit, prev + len(logs))
         request = AppendEntriesRequest(self._header, leadership.term, prev, prev_term, logs, commit, lineage)
+        # Also after reading the log: a request with an entry that admits a directory must have its generation.
+        request.name_generations(self._generations())
         return self._reuse(request) if logs else request
 
     def build_staged(self, logs: Sequence[Log], before: LogPosition) -> AppendEntriesRequest:
@@ -96,7 +100,7 @@ class RequestBuilder:
         lineage = self._entries.checksum.encode_at(before)
         request = AppendEntriesRequest(
             self._header, leadership.term, before.index, before.term, logs, commit, lineage
-        )
+        ).name_generations(self._generations())
         leadership.latest_request = request
         return request
 
@@ -112,6 +116,7 @@ class RequestBuilder:
             and latest.entries[-1] is request.entries[-1]
             and latest.leader_commit_index == request.leader_commit_index
             and latest.lineage == request.lineage
+            and latest.generations == request.generations
         ):
             return latest
         leadership.latest_request = request

@@ -1,61 +1,70 @@
-"""Screening of vote requests to an empty server that runs no discovery. ``rules/election.py`` has the rules."""
+"""Screening of vote requests to a server whose data directory is empty or superseded.
+
+``rules/election.py`` and ``rules/generations.py`` have the rules.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...configuration import Configuration, Server
+from ...configuration import Server
 from ...errors import RaftError, TransportError, UnsupportedProtocolError
 from ...messages import RequestPreVoteRequest, RequestVoteRequest, StandingResponse
 from ...transport.base import IncomingRpc
+from ..admission import describe_unadmitted
 from ..context import NodeContext
-from ..rules.election import (
-    is_only_other_voter,
-    may_be_first_leader,
-    must_screen_candidates,
-    predates_catch_up,
-)
+from ..rules.election import is_only_other_voter, may_be_first_leader, predates_catch_up
+from ..rules.generations import is_unadmitted
 
 _TIMEOUT = 1.0  # seconds
-_REJECTION = "it is joining with an empty disk and does not vote until a leader has sent it entries"
 
 
 def must_screen(node: NodeContext, request: RequestVoteRequest | RequestPreVoteRequest) -> bool:
     """Return whether ``request`` must pass ``screen_candidate`` first. May be called from any thread."""
-    # Read the log first. The catch-up target is saved before the first entry.
-    last = node.state.log.last
-    hard_state = node.state.hard_state
-    if not node.is_joining and (
-        not node.skips_discovery
-        or (
-            hard_state.catch_up is not None and not hard_state.catch_up.is_joining
-        )  # It grants no vote at all.
-        or may_be_first_leader(hard_state, request.header.id, request.last_log_index)
-    ):
-        return False
-    if must_screen_candidates(last):
+    state = node.state
+    if state.generations.is_own_superseded(node.id, request.generations):
         return True
-    return predates_catch_up(hard_state.catch_up, request.last_log_term)
+    # Read these before the hard state. The catch-up target is saved before the admission and the first entry.
+    is_empty = is_unadmitted(node.id, state.generations.by_id, state.log.last)
+    hard_state = state.hard_state
+    catch_up = hard_state.catch_up
+    if not node.is_joining:
+        if not node.skips_discovery if catch_up is None else not catch_up.is_joining:
+            return False  # It is in discovery, has founded the cluster, or grants no vote at all.
+        if may_be_first_leader(hard_state, request.header.id, request.last_log_index):
+            return False
+    return is_empty or predates_catch_up(catch_up, request.last_log_term)
 
 
 def screen_candidate(node: NodeContext, rpc: IncomingRpc, admit: Callable[[IncomingRpc], None]) -> None:
-    """Request the candidate's configuration, then pass its vote request to ``admit`` or reject it.
+    """Pass a vote request to ``admit`` if its sender is certain to have every committed entry, or else reject it.
 
     Blocks on the network, so it must run on a separate thread.
     """
-    candidate = Server(rpc.request.header.id, rpc.request.header.addr)
+    request = rpc.request
+    assert isinstance(request, RequestVoteRequest | RequestPreVoteRequest)
+    objection = _objection(node, request)
+    if objection is None:
+        admit(rpc)
+        return
+    is_superseded = node.state.generations.is_own_superseded(node.id, request.generations)
+    text = describe_unadmitted(node.id, is_superseded)
+    if request.term:  # Term 0 is a probe, which says nothing about this server's membership.
+        node.problems.record_unadmitted(text)
+    rpc.respond(TransportError(text + (objection and f" ({objection})")))
+
+
+def _objection(node: NodeContext, request: RequestVoteRequest | RequestPreVoteRequest) -> str | None:
+    """Return None if the candidate may have the vote. Otherwise, return the reason, or "" if it is the usual one."""
+    candidate = Server(request.header.id, request.header.addr)
     try:
         response = node.ask_standing(candidate, _TIMEOUT)
     except RaftError as error:
         # hashicorp/raft adds a voter before it has caught up, and may need its vote at once. It sends no lineage.
-        is_go = isinstance(error, UnsupportedProtocolError) and not getattr(rpc.request, "lineage", b"")
-        if is_go and not node.is_joining:
-            admit(rpc)
-        else:
-            rpc.respond(TransportError(f"{_REJECTION}; {candidate.id} did not report its voters: {error}"))
-        return
-    configuration = response.configuration if isinstance(response, StandingResponse) else Configuration()
-    if is_only_other_voter(configuration, candidate.id, node.id):
-        admit(rpc)
-    else:
-        rpc.respond(TransportError(_REJECTION))
+        is_go = isinstance(error, UnsupportedProtocolError) and not request.lineage
+        return None if is_go and not node.is_joining else f"{candidate.id} did not report its voters: {error}"
+    if isinstance(response, StandingResponse) and is_only_other_voter(
+        response.configuration, candidate.id, node.id
+    ):
+        return node.admission.objection_of(candidate) or None
+    return ""

@@ -83,7 +83,10 @@ def state_after_discovery(
     last = max([0, *(_last_log(s) for s in responses.values())])
     if last > 1:
         # Record a vote here too, or the server could vote twice in this term once it has caught up.
-        return HardState(term, own_id, CatchUpTarget(term, last)), False
+        # Two voters have no quorum without this one. roles/vote_guard.py lets it vote for the other.
+        return HardState(
+            term, own_id, CatchUpTarget(term, last, START_OF_LOG if len(responses) == 1 else None)
+        ), False
     return HardState(term, own_id), True
 
 

@@ -154,17 +154,6 @@ def may_be_first_leader(hard_state: HardState, candidate: str, candidate_last_in
     return candidate_last_index <= 1 or hard_state.voted_for == candidate
 
 
-def must_screen_candidates(last: LogPosition) -> bool:
-    """Return whether this server may consider only a candidate that passes ``is_only_other_voter``.
-
-    A server that starts with an empty log may be a voter that lost its disk. Every log is at least as up to
-    date as an empty one (§5.4.1), so the server would also vote for a candidate that lacks a write which was
-    committed with this server's acknowledgment. Once it has entries, ``CatchUpTarget`` and
-    ``predates_catch_up`` restrict its vote.
-    """
-    return last.index == 0
-
-
 def predates_catch_up(catch_up: CatchUpTarget | None, last_term: int) -> bool:
     """Return whether a log that ends in ``last_term`` may lack what a joining server lost with its disk.
 
@@ -179,8 +168,8 @@ def predates_catch_up(catch_up: CatchUpTarget | None, last_term: int) -> bool:
 def is_only_other_voter(configuration: Configuration, candidate: str, own_id: str) -> bool:
     """Return whether the candidate and this server are the only voters in the candidate's ``configuration``.
 
-    Such a candidate has every committed entry, unless it has been partitioned since before a third voter was
-    added. Without this exception, a two-server cluster could never recover from a lost disk.
+    Such a candidate has every committed entry, unless it has missed the addition of a third voter, which
+    ``possible_third_voters`` rules out. Without this exception, two voters could never recover from a lost disk.
     """
     return {voter.id for voter in configuration.voters} == {candidate, own_id}
 

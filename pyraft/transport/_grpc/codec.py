@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, TypeVar
 
 from ...configuration import (
     Configuration,
@@ -61,6 +61,8 @@ _MAX_SNAPSHOT_BYTES = 2**60
 """One exbibyte. No disk is that large, so a larger size indicates a corrupt request."""
 _MAX_SNAPSHOT_VERSION = 1
 
+_R = TypeVar("_R", bound=AnyRequest)
+
 
 @dataclass(frozen=True, slots=True)
 class Method:
@@ -87,20 +89,23 @@ class Method:
 
 
 def _encode_cluster_id(request: AnyRequest) -> bytes:
-    return pb.ClusterName(cluster_id=request.cluster_id).SerializeToString()
+    # encode_append_entries includes the generations, because a pipeline needs them too.
+    generations = b"" if isinstance(request, AppendEntriesRequest) else request.generations
+    return pb.ClusterName(cluster_id=request.cluster_id, generations=generations).SerializeToString()
 
 
-def _decode_cluster_id(data: bytes) -> bytes:
-    cluster_id: bytes = parse(pb.ClusterName, data).cluster_id
-    return cluster_id
+def _name_cluster(request: _R, data: bytes) -> _R:
+    message = parse(pb.ClusterName, data)
+    request.name_cluster(message.cluster_id).name_generations(message.generations)
+    return request
 
 
 def _with_cluster_id(method: Method) -> Method:
-    """Return ``method`` with codecs that also carry the cluster ID of each request."""
+    """Return ``method`` with codecs that also carry the cluster ID and the generations of each request."""
     return replace(
         method,
         encode_request=lambda request: method.encode_request(request) + _encode_cluster_id(request),
-        decode_request=lambda data: method.decode_request(data).name_cluster(_decode_cluster_id(data)),
+        decode_request=lambda data: _name_cluster(method.decode_request(data), data),
     )
 
 
@@ -426,7 +431,7 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
         message.lineage,
         message.checksum,
     )
-    return request.name_cluster(_decode_cluster_id(data)), message.data
+    return _name_cluster(request, data), message.data
 
 
 def encode_snapshot_chunk(data: bytes) -> bytes:

@@ -78,6 +78,8 @@ def encode_append_entries(request: AppendEntriesRequest) -> bytes:
         parts.append(_LEASE + uvarint(request.lease))
     if request.outcomes:
         parts.append(_REQUEST_OUTCOMES + uvarint(len(request.outcomes)) + request.outcomes)
+    if generations := request.generations:
+        parts.append(_uint_field(_GENERATIONS, len(generations)) + generations)
     return b"".join(parts)
 
 
@@ -106,7 +108,7 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
         message.lineage,
         message.lease,
         message.outcomes,
-    )
+    ).name_generations(message.generations)
 
 
 def _keep_time(log: Log, parsed: pb.Log) -> None:
@@ -139,6 +141,7 @@ def _raw_entries(data: bytes) -> Sequence[bytes]:
 
 LINEAGE = uvarint(1001 << 3 | 2)
 _LEASE = uvarint(1002 << 3)
+_GENERATIONS = uvarint(1101 << 3 | 2)
 _HINT_INDEX, _HINT_TERM, _FOREIGN = uvarint(1001 << 3), uvarint(1002 << 3), uvarint(1003 << 3)
 _PROMISED_MS, _AWAITS_COMMIT = uvarint(1004 << 3), uvarint(1005 << 3)
 _REQUEST_OUTCOMES, _RESPONSE_OUTCOMES = uvarint(1003 << 3 | 2), uvarint(1006 << 3 | 2)

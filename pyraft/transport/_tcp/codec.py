@@ -11,7 +11,7 @@ unknown and missing keys, the newer string types, and structs encoded as arrays 
 pyraft extends the protocol with extra keys, which Go ignores, and with extra RPC types, on which a Go server
 closes the connection. Go's RPC types are 0 to 4, and the extensions start at 0x70: ``Standing`` requests a
 peer's term, log position and configuration, ``ReadIndex`` serves linearizable reads, and ``Ask`` is the
-application RPC behind ``Raft.ask``. Any request may end with the key ``ClusterID``.
+application RPC behind ``Raft.ask``. Any request may end with the keys ``ClusterID`` and ``Generations``.
 """
 
 from __future__ import annotations
@@ -93,8 +93,10 @@ class RpcType:
     response_fields: Sequence[bytes]
 
     def decode_request(self, fields: Fields) -> Any:
-        """Return the request that ``fields`` describe, with its cluster ID if it has one."""
+        """Return the request that ``fields`` describe, with its cluster ID and generations if it has any."""
         request = self.build_request(fields)
+        if b"Generations" in fields:
+            request.name_generations(get_bytes(fields, b"Generations"))
         return request.name_cluster(get_bytes(fields, b"ClusterID")) if b"ClusterID" in fields else request
 
     @property
@@ -108,7 +110,7 @@ class RpcType:
         return self.number >= 4
 
 
-_CLUSTER_ID = pack("ClusterID")
+_CLUSTER_ID, _GENERATIONS = pack("ClusterID"), pack("Generations")
 _VOTE_FIELDS = (b"LastLogIndex", b"LastLogTerm")
 _SNAPSHOT_FIELDS = (
     *HEADER_FIELDS,
@@ -224,9 +226,13 @@ def encode_request(request: AnyRequest) -> bytes:
     call = _CALLS[type(request)]
     if call is INSTALL_SNAPSHOT:
         return call.encode_request(request)
-    body, cluster_id = call.encode_request(request), request.cluster_id
-    if cluster_id:  # The first byte of a map counts up to 15 keys, and these requests have at most 12.
-        data = b"".join((bytes((call.number, body[0] + 1)), body[1:], _CLUSTER_ID, pack(cluster_id)))
+    body, cluster_id, generations = call.encode_request(request), request.cluster_id, request.generations
+    if cluster_id or generations:
+        added = [_CLUSTER_ID + pack(cluster_id)] if cluster_id else []
+        if generations:
+            added.append(_GENERATIONS + pack(generations))
+        # The first byte of a map counts up to 15 keys, and these requests have at most 12.
+        data = b"".join((bytes((call.number, body[0] + len(added))), memoryview(body)[1:], *added))
     else:
         data = bytes((call.number,)) + body
     if len(data) > MAX_MESSAGE_BYTES:

@@ -209,6 +209,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest, early_response: boo
         *([("ClusterID", request.cluster_id)] if request.cluster_id else ()),
         ("Configuration", encode_configuration(request.configuration) if with_configuration else None),
         ("ConfigurationIndex", request.configuration_index if with_configuration else 0),
+        *([("Generations", request.generations)] if request.generations else ()),
         ("ID", header.id or None),
         ("LastLogIndex", request.last_log_index),
         ("LastLogTerm", request.last_log_term),
@@ -250,7 +251,7 @@ def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
             f"failed to decode {'configuration' if version else 'peers'}: {error}"
         ) from error
     last_log_index = get_uint(fields, b"LastLogIndex")
-    return InstallSnapshotRequest(
+    request = InstallSnapshotRequest(
         get_header(fields, b"Leader"),
         get_uint(fields, b"Term"),
         last_log_index,
@@ -262,6 +263,7 @@ def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
         get_bytes(fields, b"Lineage"),
         get_bytes(fields, b"Checksum"),
     ).name_cluster(get_bytes(fields, b"ClusterID"))
+    return request.name_generations(get_bytes(fields, b"Generations"))
 
 
 def snapshot_size(fields: Fields) -> int:

@@ -1,0 +1,99 @@
+"""The admission of a peer's empty or superseded data directory, on the leader.
+
+The peer rejects every request until it has the answer, so it counts in none of the quorums here.
+``rules/generations.py`` has the rules. Main thread only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from ...errors import NotLeaderError, RaftError
+from ...log import LogType
+from ..context import NodeContext
+from ..rules.election import LogPosition
+from ..rules.generations import is_founder, is_in_every_quorum
+from ..state.events import AdmissionRequested
+from ..state.leadership import Leadership
+from .append import Appender
+from .read_index import ReadIndexRounds
+
+
+class _Pending(NamedTuple):
+    request: AdmissionRequested
+    index: int
+    lease_ends_at: float  # on the suspend-aware clock
+
+
+class Admissions:
+    """The admissions that wait for the commit of their entries."""
+
+    def __init__(
+        self,
+        node: NodeContext,
+        leadership: Leadership,
+        appender: Appender,
+        reads: ReadIndexRounds,
+        may_append: Callable[[], bool],
+    ) -> None:
+        self._node = node
+        self._leadership = leadership
+        self._appender = appender
+        self._reads = reads
+        self._may_append = may_append
+        self.pending: list[_Pending] = []
+
+    def start(self, request: AdmissionRequested) -> None:
+        """Append the entry that admits the peer's directory, once a quorum of the others has responded.
+
+        Raises:
+            StorageError: If a write failed. See ``Appender.append``.
+        """
+        node, state, leadership = self._node, self._node.state, self._leadership
+        needs_quorum = not is_in_every_quorum(state.configurations, state.known_commit, node.id, request.id)
+        if request.term != leadership.term or request.id not in leadership.peers:
+            error = RaftError(f"{node.id} is not replicating to {request.id} in term {request.term}")
+            node.notifier.fail_one(request.future, error)
+        elif is_founder(request.has_voted, len(state.configuration.voters), leadership.first_index):
+            node.notifier.resolve(request.future, None)
+        elif needs_quorum and not request.is_confirmed:
+            # An admission that cannot commit would still supersede the peer's former directory, which may be the
+            # cluster's only way back to a quorum. If the round fails, the next role rejects the request.
+            self._reads.start_round([lambda _: node.inbox.put(replace(request, is_confirmed=True))])
+        elif not self._may_append():
+            error = RaftError(f"{node.id} is busy with a restore or a leadership transfer")
+            node.notifier.fail_one(request.future, error)
+        else:
+            self._append(request, needs_quorum)
+
+    def _append(self, request: AdmissionRequested, needs_quorum: bool) -> None:
+        node, state = self._node, self._node.state
+        node.current_event = request
+        entry = self._appender.next_entry(LogType.NOOP, b"")
+        # Save this first, so that every request with the entry, or a later one, also has the generation.
+        state.generations.learn({request.id: LogPosition(entry.term, entry.index)})
+        # The new directory does not know of the lease that the former one has granted, and could vote during it.
+        has_lease = node.config.lease_reads and state.configuration.is_voter(request.id)
+        lease_ends_at = node.runtime.through_sleep() + node.config.leader_lease_timeout if has_lease else 0.0
+        self._appender.append([entry], [None])
+        if needs_quorum:
+            self.pending.append(_Pending(request, entry.index, lease_ends_at))
+            self.advance()
+        else:
+            node.notifier.resolve(request.future, entry.index)
+
+    def advance(self) -> None:
+        """Answer the requests whose entries are committed."""
+        node = self._node
+        for each in list(self.pending):
+            if each.index <= node.state.commit_index and each.lease_ends_at <= node.runtime.through_sleep():
+                self.pending.remove(each)
+                node.notifier.resolve(each.request.future, each.index)
+
+    def fail_all(self) -> None:
+        """Fail the pending requests, because the leadership has ended or a restore has replaced their entries."""
+        node, futures = self._node, [each.request.future for each in self.pending]
+        self.pending = []
+        node.notifier.fail(futures, lambda: NotLeaderError(node.id, None, None))
