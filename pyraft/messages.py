@@ -35,7 +35,7 @@ OTHER_CLUSTER = RpcHeader("\0other cluster")
 class _Request:
     """The cluster ID and the generations that any request can carry.
 
-    They are not dataclass fields. A custom codec may omit it, and the messages of a codec that sends every field lack it.
+    They are not dataclass fields. A custom codec may omit them, and a codec that sends every field does.
     """
 
     __slots__ = ("_cluster_id", "_generations")

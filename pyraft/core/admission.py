@@ -28,8 +28,8 @@ from .rules.generations import (
 from .services import NodeServices
 from .state.events import AdmissionAnswered, AdmissionRequested
 
-_FIRST_TIMEOUTS, _MAX_TIMEOUTS = 2, 64
-"""The election timeouts that a request may take. They double after a failure, for the sake of slow disks."""
+_TIMEOUTS = 1, 1, 2, 4, 8, 16
+"""The election timeouts that each attempt may take. The leader's commit may have to wait for slow disks."""
 _RETRY_FRACTION = 0.25  # of an election timeout
 _QUERY_TIMEOUT = 1.0  # seconds
 
@@ -57,7 +57,7 @@ class Admission:
         self._asked: tuple[str, int] | None = None  # The leader and the term of the latest request.
         self._call: RaftFuture[bytes] | None = None
         self._first_asked_at = self._retry_at = -inf
-        self._timeouts = _FIRST_TIMEOUTS
+        self._attempts = 0  # The number of those requests that have ended.
         self._error = ""
         self._waived_by: tuple[str, int] | None = (
             None  # A leader, with its term, that needs or knows no admission.
@@ -119,14 +119,17 @@ class Admission:
         node, now, asked = self._node, self._node.runtime.now(), (request.header.id, request.term)
         if asked != self._asked:
             self._asked, self._first_asked_at, self._error = asked, now, ""
-            self._timeouts = _FIRST_TIMEOUTS
+            self._attempts = 0
         elif now < self._retry_at:
             return
-        hard_state, seconds = node.state.hard_state, self._timeouts * node.config.election_timeout
+        hard_state = node.state.hard_state
+        seconds = _TIMEOUTS[min(self._attempts, len(_TIMEOUTS) - 1)] * node.config.election_timeout
         has_voted = (hard_state.voted_for, hard_state.term) == asked and not node.state.log.last.index
         leader = Server(request.header.id, request.header.addr)
-        listed = node.state.configuration.find(leader.id)
-        if listed is not None and self._timeouts == 2 * _FIRST_TIMEOUTS:
+        listed = node.state.configuration.find(leader.id) or node.problems.initial_configuration.find(
+            leader.id
+        )
+        if listed is not None and self._attempts % 2:
             leader = listed  # The leader may advertise the wrong address.
         # Also the time to ask again if a role other than the follower has discarded the answer.
         self._retry_at = now + seconds
@@ -150,7 +153,7 @@ class Admission:
             answer = {"error": str(error)}
         if event.call is self._call:
             self._retry_at = node.runtime.now() + _RETRY_FRACTION * node.config.election_timeout
-            self._timeouts = min(2 * self._timeouts, _MAX_TIMEOUTS)
+            self._attempts += 1
             self._error = answer.get("error", "")
         if "error" in answer:
             return False

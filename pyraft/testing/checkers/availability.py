@@ -19,6 +19,7 @@ from typing import Protocol
 
 from ...configuration import Configuration
 from ...core.rules.election import LogPosition
+from ...core.rules.generations import is_superseded
 from ...core.state.node_state import RaftState
 from ..sim.disk import DiskConditions
 from ..sim.server import SimServer
@@ -136,7 +137,9 @@ class AvailabilityChecker:
             and not (disk.is_full or (disk.slow_by and cluster.now < disk.slow_until))
         )
         return is_disk_healthy and not (
-            self._checker.is_lost(server) or self._checker.foreign_logs.is_foreign(server.id)
+            self._checker.is_lost(server)
+            or self._checker.awaits_admission(server)
+            or self._checker.foreign_logs.is_foreign(server.id)
         )
 
     def _is_silent(self, other: SimServer, healthy: list[SimServer]) -> bool:
@@ -175,10 +178,16 @@ def _would_win(candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
     votes = sum(
         _would_vote(servers[voter.id], last, is_voter)
         for voter in voters
-        if voter.id in servers
-        and (len(voters) == 2 or not servers[voter.id].screens(candidate, last.term, last.index))
+        if voter.id in servers and (len(voters) == 2 or not _screens(voter.id, candidate, servers))
     )
     return 2 * votes > len(voters)
+
+
+def _screens(id: str, candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
+    voter, last = servers[id], _last_position(servers[candidate])
+    return is_superseded(id, voter.generations, servers[candidate].generations) or voter.screens(
+        id, candidate, last.term, last.index
+    )
 
 
 def _would_vote(voter: ObservedServer, candidate_last: LogPosition, is_candidate_voter: bool) -> bool:

@@ -11,7 +11,9 @@ from dataclasses import replace
 from typing import Protocol
 
 from ...core.rules.election import HardState
+from ...core.rules.generations import decode_generations
 from ...core.state.checkpoint import CHECKPOINT_KEY
+from ...core.state.generations import GENERATIONS_KEY
 from ...core.state.node_state import HARD_STATE_KEY, RaftState
 from ...log import Log, LogType
 from ...snapshots.base import SnapshotMeta
@@ -83,8 +85,10 @@ class DiskChecker:
             self._check_no_old_suffix(server, seen, transaction.logs[-1])
         for log in transaction.logs:
             self._appended(owner, seen, log)
-        for key, _ in transaction.values:
-            if key == HARD_STATE_KEY:
+        for key, value in transaction.values:
+            if key == GENERATIONS_KEY:
+                seen.generations = decode_generations(value)
+            elif key == HARD_STATE_KEY:
                 self._hard_state_saved(server, seen, stored_hard_state(transaction))
             elif key == CHECKPOINT_KEY and (checkpoint := stored_checkpoint(transaction)) is not None:
                 self._checkpoint_saved(owner, seen, checkpoint)

@@ -115,7 +115,7 @@ class ElectionChecker:
         last = len(self._observed.committed) - 1
         while last and self._observed.committed_in[last] >= term:
             last = self._observed.committed_in.before(last)
-        if not seen.holds(last, self._observed.committed[last].term):
+        if not seen.disk.holds(last, self._observed.committed[last].term):
             self._on_violation("I4", f"{server.id} was elected in term {term} without committed entry {last}")
         seen.last_led_term = term
         self._observed.last_term = max(self._observed.last_term, term)

@@ -311,7 +311,13 @@ class InvariantChecker:
     def has_intact_state(self, server: SimServer) -> bool:
         """Return whether the server's durable state is intact, or it has caught up after losing its disk."""
         seen = self.observed.seen(server.id)
-        return not seen.is_corrupt and seen.hard_state.catch_up is None and seen.hard_state.term > 0
+        has_caught_up = seen.hard_state.catch_up is None and not self.awaits_admission(server)
+        return not seen.is_corrupt and has_caught_up and seen.hard_state.term > 0
+
+    def awaits_admission(self, server: SimServer) -> bool:
+        """Return whether the server's disk is empty, or a member has recorded a later one."""
+        seen = self.observed.seen(server.id)
+        return any(seen.awaits_admission(server.id, self.seen(each.id)) for each in self.members.servers)
 
     def is_lost(self, server: SimServer) -> bool:
         """Return whether the server has lost durable state or depends on an uncommitted user restore.
@@ -321,8 +327,10 @@ class InvariantChecker:
         """
         seen = self.observed.seen(server.id)
         catch_up = seen.hard_state.catch_up
-        is_empty = not seen.hard_state.term or (seen.is_joining and len(seen.logs) == 1)
-        is_wiped = len(seen.former_disk.logs) > 1 and (is_empty or catch_up is not None)
+        had_entries = any(len(disk.logs) > 1 for disk in seen.former_disks)
+        is_wiped = had_entries and (
+            len(seen.logs) == 1 or catch_up is not None or self.awaits_admission(server)
+        )
         has_lost_state = is_wiped or (catch_up is not None and not catch_up.is_joining)
         return (
             seen.is_corrupt
@@ -338,10 +346,16 @@ class InvariantChecker:
     @_atomic
     def disk_wiped(self, server: str) -> None:
         """Record that a server's disk was erased. Its former entries still count toward past quorums."""
-        former = self.observed.seen(server).disk
+        former = self.observed.seen(server)
         self.observed.servers[server] = ObservedServer()
-        self.observed.servers[server].former_disk = former
+        self.observed.servers[server].replaces(former)
         self.coverage_observer.reached("disk wiped")
+
+    @_atomic
+    def disk_returned(self, server: str, seen: ObservedServer) -> None:
+        """Record that a server is back on an earlier disk, whose observations are ``seen``."""
+        seen.replaces(self.observed.seen(server))
+        self.observed.servers[server] = seen
 
     @_atomic
     def renewed(self, server: str) -> None:

@@ -132,7 +132,8 @@ class MessageChecker:
         index = replication.match_index
         if peer_seen.disk.snapshot is not None and index <= peer_seen.disk.snapshot.index:
             return
-        for logs in (peer_seen.disk.logs, peer_seen.former_disk.logs):
+        for disk in (peer_seen.disk, *peer_seen.former_disks):
+            logs = disk.logs
             if index < len(logs) and (not index or observed_term.holds(index, logs[index].term)):
                 return
         self._on_violation(
@@ -250,7 +251,7 @@ class MessageChecker:
             is_election_over = request.term in self._observed.terms or request.term < seen.hard_state.term
             self._checker.votes.granted(server.id, seen, request, is_election_over)
             if (
-                seen.screens(request.header.id, request.last_log_term, request.last_log_index)
+                seen.screens(server.id, request.header.id, request.last_log_term, request.last_log_index)
                 and not is_election_over
             ):
                 voters = self._observed.seen(request.header.id).disk.members.voters

@@ -25,6 +25,7 @@ from typing import Any, Protocol
 from ...config import Config
 from ...configuration import Configuration, decode_configuration
 from ...core.rules.election import HardState
+from ...core.rules.generations import Generations, is_superseded
 from ...core.state.checkpoint import load_checkpoint
 from ...core.state.node_state import HARD_STATE_KEY, RaftState, load_hard_state
 from ...errors import CorruptStoreError
@@ -84,6 +85,8 @@ class Observations(Protocol):
 
     def is_lost(self, server: SimServer) -> bool: ...
 
+    def awaits_admission(self, server: SimServer) -> bool: ...
+
 
 class ObservedCluster:
     """Cluster-wide observations.
@@ -137,6 +140,8 @@ class ObservedServer:
     Attributes:
         disk: The durable log and snapshot. By Log Matching, the last entry identifies the entire log.
         former_disk: The log and snapshot from before the disk was replaced.
+        earlier_disks: The same from before that, if the disk was replaced more than once.
+        generations: The durable generations of the servers' directories.
         renewed_at_index: The commit index when the server received an empty disk in order to rejoin.
         runs_discovery: Whether the server queries its peers when it starts with an empty disk.
         is_joining: Whether the server was started like ``Raft.open(joining=True)``.
@@ -165,6 +170,8 @@ class ObservedServer:
     def __init__(self) -> None:
         self.disk = DiskLog()
         self.former_disk = DiskLog()
+        self.earlier_disks: list[DiskLog] = []
+        self.generations: Generations = {}
         self.renewed_at_index = 0
         self.runs_discovery = self.is_joining = False
         self.hard_state = HardState()
@@ -192,21 +199,37 @@ class ObservedServer:
         self.last_write_seconds = 0.0  # Duration of the latest log write as leader, in seconds.
 
     def holds(self, index: int, term: int) -> bool:
-        """Return whether the entry, and therefore all earlier ones, is on the current or the former disk."""
-        return self.disk.holds(index, term) or self.former_disk.holds(index, term)
+        """Return whether the entry, and therefore all earlier ones, is on the current or a former disk."""
+        return self.disk.holds(index, term) or any(disk.holds(index, term) for disk in self.former_disks)
+
+    @property
+    def former_disks(self) -> list[DiskLog]:
+        return [*self.earlier_disks, self.former_disk]
+
+    def replaces(self, former: ObservedServer) -> None:
+        """Record that this disk has taken the place of ``former``, whose entries still count toward past quorums."""
+        self.earlier_disks = [disk for disk in former.former_disks if disk is not self.disk]
+        self.former_disk = former.disk
+
+    def awaits_admission(self, id: str, sender: ObservedServer) -> bool:
+        """Return whether this server, ``id``, must be admitted before it counts for the leader ``sender``."""
+        is_empty = len(self.logs) == 1 and id not in self.generations
+        return is_empty or is_superseded(id, self.generations, sender.generations)
 
     @property
     def is_discovering(self) -> bool:
         """Whether the server is waiting for its peers' responses, and therefore ignores all candidates."""
         return self.runs_discovery and not self.hard_state.term
 
-    def screens(self, candidate: str, last_term: int, last_index: int) -> bool:
+    def screens(self, id: str, candidate: str, last_term: int, last_index: int) -> bool:
         """Return whether a candidate whose log ends at this position must be the only other voter."""
         catch_up = self.hard_state.catch_up
         may_be_first = last_index <= 1 or self.hard_state.voted_for == candidate
-        if not self.is_joining and (self.runs_discovery or may_be_first):
+        relies_on_discovery = self.runs_discovery if catch_up is None else not catch_up.is_joining
+        if not self.is_joining and (relies_on_discovery or may_be_first):
             return False
-        return len(self.logs) == 1 or (catch_up is not None and last_term < catch_up.term)
+        is_empty = len(self.logs) == 1 and id not in self.generations
+        return is_empty or (catch_up is not None and last_term < catch_up.term)
 
     @property
     def logs(self) -> ByIndex[Log]:

@@ -132,7 +132,7 @@ def test_joining_server_does_not_trust_the_commit_index_of_a_restarted_leader(pr
         cluster.restart(leader)
 
         def crash_before_the_write_arrives():
-            cluster.scheduler.wait_until(lambda: wiped.disk.last_index == acknowledged - 1)
+            cluster.scheduler.wait_until(lambda: wiped.disk.last_index == acknowledged - 1, cluster.now + 5)
             cluster.partition([leader])
             cluster.crash(leader)
             cluster.crash(wiped)
