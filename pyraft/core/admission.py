@@ -178,6 +178,10 @@ class Admission:
     def objection_of(self, candidate: Server) -> str:
         """Return why the only other voter may lack committed entries, or "". Blocks, so it runs on its own thread."""
         call = self.channel.send(candidate, {"id": self._node.id}, 2 * _QUERY_TIMEOUT)
+        done = self._node.runtime.signal()
+        call.add_done_callback(lambda _: done.set())
+        if not done.wait(3 * _QUERY_TIMEOUT):
+            return "it did not respond"
         try:
             return str(self.channel.result(call).get("error", ""))
         except UnsupportedProtocolError:

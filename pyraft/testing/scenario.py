@@ -39,6 +39,8 @@ from .faults.aimed.errands import Errands
 from .faults.aimed.lasting import Lasting
 from .faults.aimed.overload import Overload
 from .faults.aimed.priorities import Priorities
+from .faults.aimed.rivals import Rivals
+from .faults.aimed.swapped_disk import SwappedDisk
 from .faults.aimed.wrong_address import WrongAddress
 from .faults.base import Fault
 from .faults.corner_cases import CrashAtPoint
@@ -80,7 +82,7 @@ _EXCERPT_PROBABILITY = 0.04  # that a short seed is the beginning of a long one
 _EXCERPT_SECONDS = 2.0
 _EPISODE_SECONDS = 0.8  # in which a short seed starts episodes
 _EPISODE_PROBABILITY = 0.25  # the probability that a long seed runs episodes instead of other faults
-_WRONG_ADDRESS_PROBABILITY = 0.05  # that this fault takes the turn of an ambush
+_STAND_IN_PROBABILITY = 0.05  # that each of ``_STAND_INS`` takes the turn of an ambush
 _FORWARD_PROBABILITY = 0.3  # of the seeds of the other workloads than the service
 _JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
 _BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
@@ -94,7 +96,8 @@ clients of servers whose states may be wrong."""
 _WITH_APPLICATION = ("releases", "divergence")
 
 _SCRIPTS_IN_TURN = (Priorities.name, Overload.name, Errands.name)
-_SCRIPTS = (*_SCRIPTS_IN_TURN, WrongAddress.name)
+_STAND_INS = (WrongAddress.name, SwappedDisk.name, Rivals.name)
+_SCRIPTS = (*_SCRIPTS_IN_TURN, *_STAND_INS)
 _TURNS = (*(Ambush.name, Lasting.name, Ambush.name, OneEpisode.name, Ambush.name) * 4, *_SCRIPTS_IN_TURN)
 """The faults of consecutive short seeds. Their number is prime, so each meets every workload and episode."""
 _OWN_FSM = {"service": "Sessions(Store())", **dict.fromkeys(_WITH_APPLICATION, "its own application")}
@@ -461,13 +464,16 @@ def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> S
         return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
     config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
     kind = Ambush.name if is_service else _TURNS[scenario.seed % len(_TURNS)]
-    if kind == Ambush.name and not is_service and roll < _EXCERPT_PROBABILITY + _WRONG_ADDRESS_PROBABILITY:
-        kind = WrongAddress.name
+    stand_in = int((roll - _EXCERPT_PROBABILITY) / _STAND_IN_PROBABILITY)
+    if kind == Ambush.name and not is_service and stand_in < len(_STAND_INS):
+        kind = _STAND_INS[stand_in]
+    if kind == SwappedDisk.name and servers is None and rng.random() < 0.15:
+        scenario = replace(scenario, servers=2)
     if kind == OneEpisode.name and has_episodes:
         seconds = min(scenario.seconds, _EPISODE_SECONDS)
         return replace(_with_episodes(scenario, 1.0, kind), seconds=seconds)
     if kind in (Lasting.name, *_SCRIPTS):
-        return _with_script(scenario, kind, config["lease_reads"])
+        return _with_script(scenario, kind, config["lease_reads"] or kind == Rivals.name)
     timeout = rng.choice([0.1, 0.1, 0.1, 0.3, 0.3, 1.0])
     config |= {
         "heartbeat_timeout": timeout,

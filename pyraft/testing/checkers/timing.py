@@ -67,6 +67,7 @@ class TimingChecker:
 
     Attributes:
         is_strict: Whether every delay of a server is known to the scheduler, which permits tighter bounds.
+        is_suspended: Whether the servers' timeouts differ from the cluster's, so that no deadline is known.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class TimingChecker:
         self._slowest_commit: dict[str, float] = {}  # Seconds, in the last term that each server led.
         # The first index of each log that is due for compaction, and since when it has been due.
         self._uncompacted: dict[str, tuple[int, Instant]] = {}
-        self.is_strict = False
+        self.is_strict = self.is_suspended = False
         self._due = 0.0
         self._checked_at = 0.0
 
@@ -167,7 +168,9 @@ class TimingChecker:
             if response.term == request.term:
                 self.reset_election_timer(src)
         elif isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
-            if response.term == request.term:
+            if request.term and not response.term:  # The server waits for its admission by this leader.
+                self.reset_election_timer(src)
+            elif response.term == request.term:
                 self.reset_election_timer(src)
                 responses = self._responses.get(dst)
                 if responses is not None:
@@ -180,7 +183,7 @@ class TimingChecker:
     def tick(self) -> None:
         """Run the periodic checks if they are due."""
         now = self._cluster.scheduler.time
-        if now < self._due:
+        if now < self._due or self.is_suspended:
             return
         self._due = now + _TICK
         passed, self._checked_at = now - self._checked_at, now

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, ClassVar
 
 from ...errors import RaftError
 from ...snapshots.backup_file import check_backup
-from ..sim.disk import Sync
+from ..checkers.state import ObservedServer
+from ..cluster import SimServer
+from ..sim.disk import DiskImage, Sync
 from .base import Fault, any_server
 from .process import CrashAll
 
@@ -66,10 +68,21 @@ class LostDisk(Fault):
     """A server's disk is corrupted, truncated or replaced with an empty one.
 
     At most one disk is affected at a time. The server rejoins by querying its peers and does not vote until
-    it has caught up.
+    it has caught up. It may later return to a disk that was replaced.
     """
 
     name = "lost disk"
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        self._earlier: dict[str, tuple[DiskImage, ObservedServer]] = {}
+
+    def _replace(self, cluster: SimCluster, server: SimServer) -> None:
+        # Two directories that have both founded the cluster cannot be told apart.
+        if server.id in self._earlier and server.id in cluster.checker.seen(server.id).generations:
+            self._earlier[server.id] = cluster._swap_disk(server, self._earlier[server.id])
+        else:
+            self._earlier[server.id] = cluster._set_disk_aside(server)
+            cluster.wipe(server)
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         if not _can_lose_disk(cluster):
@@ -77,7 +90,7 @@ class LostDisk(Fault):
         server = rng.choice(list(cluster.servers.values()))
         corruption = rng.choice(["bit flip", "misdirected write", "lost write", "truncation", "wipe", "wipe"])
         if corruption == "wipe":
-            cluster.wipe(server)
+            self._replace(cluster, server)
             return
         disk = server.disk
         if corruption == "bit flip":

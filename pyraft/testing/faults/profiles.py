@@ -17,6 +17,8 @@ from .aimed.errands import Errands
 from .aimed.lasting import Lasting
 from .aimed.overload import Overload
 from .aimed.priorities import Priorities
+from .aimed.rivals import Rivals
+from .aimed.swapped_disk import SwappedDisk
 from .aimed.wrong_address import WrongAddress
 from .base import Fault
 from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders, MinimalStore
@@ -88,6 +90,8 @@ STANDALONE: tuple[type[Fault], ...] = (
     Overload,
     Priorities,
     WrongAddress,
+    SwappedDisk,
+    Rivals,
     CrashAtPoint,
     MinimalStore,
 )

@@ -20,13 +20,14 @@ from ...runtime.limits import Limits
 from ..checkers.invariants import InvariantChecker
 from ..checkers.linearizability import Operation, Restored
 from ..checkers.shutdown import ErrorLog
+from ..checkers.state import ObservedServer
 from ..sim.arguments import (
     check_callable,
     check_count,
     check_seconds,
 )
 from ..sim.determinism import guarded
-from ..sim.disk import CRASH_POINTS, SimDisk
+from ..sim.disk import CRASH_POINTS, DiskImage, SimDisk
 from ..sim.network import SimNetwork
 from ..sim.policies import Policy
 from ..sim.runtime import SimClock, SimRuntime, SimSignal
@@ -500,6 +501,22 @@ class BaseCluster:
         self.scheduler.record("wipe", server.id)
         server.disk.wipe()
         server.asks_first, server.is_joining = not joining, joining
+        vars(server).pop("_skips_admission", None)
+
+    def _set_disk_aside(self, server: SimServer) -> tuple[DiskImage, ObservedServer]:
+        """Crash a server, and return its disk for ``_swap_disk``. The caller must then replace that disk."""
+        self.crash(server, power_loss=True)
+        return server.disk.image(), self.checker.seen(server.id)
+
+    def _swap_disk(
+        self, server: SimServer, earlier: tuple[DiskImage, ObservedServer]
+    ) -> tuple[DiskImage, ObservedServer]:
+        """Crash a server, give it back an ``earlier`` disk, and return the one that it had."""
+        current = self._set_disk_aside(server)
+        self.scheduler.record("swap disk", server.id)
+        server.disk.put_back(earlier[0])
+        self.checker.disk_returned(server.id, earlier[1])
+        return current
 
     def revive(self, server: SimServer | str) -> None:
         """Restart a failed server as an operator would, replacing its disk if it is corrupt."""

@@ -23,7 +23,7 @@ from ...errors import CorruptStoreError, LogNotFoundError
 from ...log import Log, LogType, decode_log
 from ...snapshots.base import SnapshotMeta
 from .scheduler import Scheduler
-from .state_directory import StateDirectory
+from .state_directory import Image, StateDirectory
 
 _MAX_SNAPSHOT_CREATE_DELAY = 0.05  # virtual seconds
 _RECORD = struct.Struct(">QI")  # index, checksum of the entry's bytes
@@ -50,6 +50,15 @@ class _Content(NamedTuple):
     first: int
     last: int
     values: dict[bytes, bytes]
+
+
+class DiskImage(NamedTuple):
+    """Everything that is durable on a disk."""
+
+    content: _Content
+    snapshots: list[StoredSnapshot]
+    outcomes: bytes
+    state: Image | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,6 +322,18 @@ class SimDisk:
             self.state.wipe()
         for watcher in self.watchers:
             watcher.disk_wiped(self.server)
+
+    def image(self) -> DiskImage:
+        """Return a copy of the data. The server must be down."""
+        state = None if self.state is None else self.state.copy()
+        return DiskImage(self._content(), list(self.snapshots), bytes(self.outcomes), state)
+
+    def put_back(self, image: DiskImage) -> None:
+        """Replace the data with ``image``, without notifying the watchers. The server must be down."""
+        self._restore(image.content)
+        self.snapshots, self.outcomes = image.snapshots, bytearray(image.outcomes)
+        if self.state is not None and image.state is not None:
+            self.state.put_back(image.state)
 
     def replace_with(self, logs: Sequence[Log], values: Sequence[tuple[bytes, bytes]]) -> None:
         """Replace the disk with one that contains ``logs`` and ``values``. Watchers see only the wipe."""

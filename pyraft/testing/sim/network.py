@@ -92,6 +92,7 @@ class SimNetwork:
         on_withheld: An optional function that gets each message outside a stream that ``delay_next`` loses, as its
             source, its destination and a function that delivers it after all.
         is_tampered_with: Whether a fault is losing or delaying chosen messages, so that no link is healthy.
+        has_proxies: Whether the servers only advertise their addresses, and so check for a duplicate ID.
     """
 
     def __init__(self, scheduler: Scheduler, watchers: Iterable[NetworkWatcher] = ()) -> None:
@@ -115,6 +116,7 @@ class SimNetwork:
         self.on_receive: Callable[[str, str, AnyRequest], object] | None = None
         self.on_withheld: Callable[[str, str, Callable[[], None]], None] | None = None
         self.is_tampered_with = False
+        self.has_proxies = False
         # Given the sender, an address and the request (None for a pipeline), returns where the address leads.
         self._resolve: Callable[[str, str, AnyRequest | None], str] | None = None
         self._held: dict[tuple[str, str], list[Callable[[], None]]] = {}
@@ -406,6 +408,10 @@ class SimTransport(Transport):
     @property
     def local_address(self) -> str:
         return self._address
+
+    @property
+    def listens_there(self) -> bool:  # type: ignore[override]
+        return not self.network.has_proxies
 
     @property
     def is_serving(self) -> bool:

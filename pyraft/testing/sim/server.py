@@ -32,6 +32,10 @@ class SimServer:
         fsm_error: An exception that the state machine raises instead of applying commands, or None.
     """
 
+    _skips_admission = (
+        False  # Whether, from the next start on, its leaders act as if they knew no admissions.
+    )
+
     def __init__(self, id: str, disk: SimDisk, clock: SimClock) -> None:
         self.id = id
         self.address = f"{id}:7000"

@@ -40,6 +40,9 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
     if gets_snapshot:
         _send_outdated_snapshot(stage, leader, victim)
     cluster.wipe(victim, joining=is_joining)
+    # Under the previous release, or a transport without application requests, only the catch-up target protects.
+    is_known = any(victim.id in cluster.checker.seen(id).generations for id in cluster.servers)
+    victim._skips_admission = not is_known and cluster.scheduler.random("admissions").random() < 0.7
     if is_lost_first:
         stage.take_down(leader, rng.choice(TOTAL_OUTAGES))
         cluster.revive(victim)
@@ -61,7 +64,7 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
         lambda: cluster.checker.last_term > term or cluster.current_leader() in stage.healthy(),
         _CAMPAIGN_WAIT * cluster.config.election_timeout,
     )
-    if is_lost_first:
+    if is_lost_first and victim._skips_admission:
         stage.checks.check_discovery_waits(victim, leader)
     stage.release()
     settled = partial(_past_discovery, stage)
