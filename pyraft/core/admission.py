@@ -25,6 +25,7 @@ from .rules.generations import (
     possible_third_voters,
     state_after_admission,
 )
+from .rules.replication import BOOTSTRAP_INDEX
 from .services import NodeServices
 from .state.events import AdmissionAnswered, AdmissionRequested
 
@@ -109,7 +110,7 @@ class Admission:
         ):
             # The leader ignores a response from an older term. An error would report each new member as failed.
             return AppendEntriesResponse(node.header, 0)
-        text = describe_unadmitted(node.id, node.state.log.last.index > 0)
+        text = describe_unadmitted(node.id, node.state.log.last.index > BOOTSTRAP_INDEX)
         text += self._error and f" (its request to the leader failed: {self._error})"
         node.problems.record_unadmitted(text)
         return TransportError(text)
@@ -163,7 +164,7 @@ class Admission:
         generation = LogPosition(event.term, answer["generation"])
         if generation <= state.generations.by_id.get(node.id, START_OF_LOG):
             return False
-        if state.log.last.index:
+        if state.log.last.index > BOOTSTRAP_INDEX:
             node.log.warning(
                 "this server has run on another data directory since it last used this one; the leader has "
                 "admitted this one again, and brings it up to date"
