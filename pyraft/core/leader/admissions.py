@@ -58,10 +58,14 @@ class Admissions:
             node.notifier.fail_one(request.future, error)
         elif is_founder(request.has_voted, len(state.configuration.voters), leadership.first_index):
             node.notifier.resolve(request.future, None)
-        elif needs_quorum and not request.is_confirmed:
+        elif needs_quorum and request.confirmed_since is None:
             # An admission that cannot commit would still supersede the peer's former directory, which may be the
             # cluster's only way back to a quorum. If the round fails, the next role rejects the request.
-            self._reads.start_round([lambda _: node.inbox.put(replace(request, is_confirmed=True))])
+            confirmed = replace(request, confirmed_since=node.runtime.now())
+            self._reads.start_round([lambda _: node.inbox.put(confirmed)])
+        elif request.confirmed_since is not None and leadership.peers[request.id].contact > request.confirmed_since:
+            # The former directory is back, and may be what has completed the quorum.
+            node.notifier.fail_one(request.future, RaftError(f"{request.id} no longer waits for an admission"))
         elif not self._may_append():
             error = RaftError(f"{node.id} is busy with a restore or a leadership transfer")
             node.notifier.fail_one(request.future, error)

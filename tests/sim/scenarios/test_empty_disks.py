@@ -118,6 +118,7 @@ def test_server_wiped_twice_does_not_campaign_under_an_obsolete_configuration():
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True], ids=["log", "snapshot"])
+@pytest.mark.usefixtures("without_admissions")
 def test_wiped_server_that_crashes_just_after_catching_up_votes(from_snapshot):
     with SimCluster(3, 3, config=Config(trailing_logs=0)) as cluster:
         leader = cluster.leader()

@@ -121,6 +121,7 @@ def test_joining_server_votes_normally_once_it_has_caught_up():
 
 
 @both_kinds_of_vote
+@pytest.mark.usefixtures("without_admissions")
 def test_joining_server_does_not_trust_the_commit_index_of_a_restarted_leader(pre_vote):
     config = replace(QUICK, pre_vote=pre_vote, max_append_entries=1)
     with SimCluster(3, 1, config=config) as cluster:
