@@ -63,9 +63,14 @@ class Admissions:
             # cluster's only way back to a quorum. If the round fails, the next role rejects the request.
             confirmed = replace(request, confirmed_since=node.runtime.now())
             self._reads.start_round([lambda _: node.inbox.put(confirmed)])
-        elif request.confirmed_since is not None and leadership.peers[request.id].contact > request.confirmed_since:
+        elif (
+            request.confirmed_since is not None
+            and leadership.peers[request.id].contact > request.confirmed_since
+        ):
             # The former directory is back, and may be what has completed the quorum.
-            node.notifier.fail_one(request.future, RaftError(f"{request.id} no longer waits for an admission"))
+            node.notifier.fail_one(
+                request.future, RaftError(f"{request.id} no longer waits for an admission")
+            )
         elif not self._may_append():
             error = RaftError(f"{node.id} is busy with a restore or a leadership transfer")
             node.notifier.fail_one(request.future, error)

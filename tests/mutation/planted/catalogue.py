@@ -11,6 +11,7 @@ when a change to the library leaves a mutant stale.
 from __future__ import annotations
 
 from . import (
+    admissions,
     batching,
     client,
     dissertation,
@@ -47,4 +48,5 @@ SUITES: tuple[Suite, ...] = (
     *on_disk.SUITES,
     *restarts.SUITES,
     *stale_state.SUITES,
+    *admissions.SUITES,
 )

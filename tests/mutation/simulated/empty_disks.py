@@ -25,16 +25,15 @@ MUTANTS = [
     Mutant(
         "empty-disk-vote-guard-skips-transfers",
         "core/roles/vote_guard.py",
-        "    if must_screen_candidates(",
-        '    if getattr(request, "leadership_transfer", False):\n        return False\n'
-        "    if must_screen_candidates(",
+        "    return is_empty or ",
+        '    if getattr(request, "leadership_transfer", False):\n        return False\n    return is_empty or ',
         "a joining server with an empty log screens every candidate",
     ),
     Mutant(
         "empty-disk-vote-guard-admits-any-voter",
         "core/roles/vote_guard.py",
-        "    if is_only_other_voter(configuration, candidate.id, node.id):\n",
-        "    if configuration.is_voter(candidate.id) and configuration.is_voter(node.id):\n",
+        '    return ""\n',
+        "    return None\n",
         "after the leader is lost, an empty log would help elect a voter that lacks a committed write",
     ),
     Mutant(

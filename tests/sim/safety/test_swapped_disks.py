@@ -33,6 +33,10 @@ def problems(server):
 
 def start_empty(script, server, kind="joining"):
     """Start ``server`` on an empty directory, and return the one that it had."""
+    script.network.conditions.reset_probability = 1.0
+    script.crash(
+        server
+    )  # Unlike a power loss, this resets the leader's connections, whose timeouts are long.
     original = script._set_disk_aside(server)
     script.wipe(server, joining=kind != "list")
     server.is_joining = kind == "joining"
