@@ -467,9 +467,10 @@ def _reject_prev_entry(node: NodeContext, request: AppendEntriesRequest) -> Appe
     is_empty = state.is_pristine
     before = state.hard_state.catch_up
     prev = LogPosition(request.prev_log_term, request.prev_log_entry)
-    state.save_hard_state(
-        state_after_rejection(state.hard_state, is_empty, request.term, request.leader_commit_index, prev)
-    )
+    if node.id not in state.generations.by_id:  # An admission has set a target that no later leader need raise.
+        state.save_hard_state(
+            state_after_rejection(state.hard_state, is_empty, request.term, request.leader_commit_index, prev)
+        )
     if before is None and state.hard_state.catch_up is not None:
         node.log.info(
             "joining with an empty log; this server will not campaign until it has caught up with the leader"

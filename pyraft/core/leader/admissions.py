@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from ...errors import NotLeaderError, RaftError
+from ...errors import RaftError
 from ...log import LogType
 from ..context import NodeContext
 from ..rules.election import LogPosition
@@ -86,6 +86,10 @@ class Admissions:
         # The new directory does not know of the lease that the former one has granted, and could vote during it.
         has_lease = node.config.lease_reads and state.configuration.is_voter(request.id)
         lease_ends_at = node.runtime.through_sleep() + node.config.leader_lease_timeout if has_lease else 0.0
+        # The peer lacks what its former directory has acknowledged, which is no sign of a restored copy.
+        peer = self._leadership.peers[request.id]
+        peer.match_index = peer.acked_index = 0
+        self._fail([each for each in self.pending if each.request.id == request.id])
         self._appender.append([entry], [None])
         if needs_quorum:
             self.pending.append(_Pending(request, entry.index, lease_ends_at))
@@ -103,6 +107,9 @@ class Admissions:
 
     def fail_all(self) -> None:
         """Fail the pending requests, because the leadership has ended or a restore has replaced their entries."""
-        node, futures = self._node, [each.request.future for each in self.pending]
-        self.pending = []
-        node.notifier.fail(futures, lambda: NotLeaderError(node.id, None, None))
+        self._fail(self.pending)
+
+    def _fail(self, failed: list[_Pending]) -> None:
+        self.pending = [each for each in self.pending if each not in failed]
+        text = f"{self._node.id} has given up the admission before it was committed"
+        self._node.notifier.fail([each.request.future for each in failed], lambda: RaftError(text))
