@@ -13,10 +13,11 @@ from typing import NamedTuple
 from ...errors import RaftError
 from ...log import LogType
 from ..context import NodeContext
-from ..rules.election import LogPosition
+from ..rules.election import START_OF_LOG, LogPosition
 from ..rules.generations import is_founder, is_in_every_quorum
 from ..state.events import AdmissionRequested
 from ..state.leadership import Leadership
+from ..state.recovery import gap_mark
 from .append import Appender
 from .read_index import ReadIndexRounds
 
@@ -52,11 +53,11 @@ class Admissions:
             StorageError: If a write failed. See ``Appender.append``.
         """
         node, state, leadership = self._node, self._node.state, self._leadership
-        needs_quorum = not is_in_every_quorum(state.configurations, state.known_commit, node.id, request.id)
+        needs_quorum = self._needs_quorum(request.id)
         if request.term != leadership.term or request.id not in leadership.peers:
             error = RaftError(f"{node.id} is not replicating to {request.id} in term {request.term}")
             node.notifier.fail_one(request.future, error)
-        elif is_founder(request.has_voted, len(state.configuration.voters), leadership.first_index):
+        elif is_founder(request.has_voted, len(state.configuration.voters), leadership.tenure.token):
             node.notifier.resolve(request.future, None)
         elif needs_quorum and request.confirmed_since is None:
             # An admission that cannot commit would still supersede the peer's former directory, which may be the
@@ -77,10 +78,19 @@ class Admissions:
         else:
             self._append(request, needs_quorum)
 
+    def _needs_quorum(self, id: str) -> bool:
+        state, leadership = self._node.state, self._leadership
+        # After a recovery, the empty voters may be a majority. Their former directories were given up, but a second
+        # request in this term may follow a directory that has already counted.
+        is_first_request = state.generations.by_id.get(id, START_OF_LOG).term < leadership.term
+        if state.recovery is not None and state.commit_index < leadership.tenure.token and is_first_request:
+            return False
+        return not is_in_every_quorum(state.configurations, state.known_commit, self._node.id, id)
+
     def _append(self, request: AdmissionRequested, needs_quorum: bool) -> None:
         node, state = self._node, self._node.state
         node.current_event = request
-        entry = self._appender.next_entry(LogType.NOOP, b"")
+        entry = self._appender.next_entry(LogType.NOOP, b"", gap_mark(self._leadership.gap_end))
         # Save this first, so that every request with the entry, or a later one, also has the generation.
         state.generations.learn({request.id: LogPosition(entry.term, entry.index)})
         # The new directory does not know of the lease that the former one has granted, and could vote during it.
