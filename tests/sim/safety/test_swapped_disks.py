@@ -313,7 +313,7 @@ def test_admission_waits_for_the_lease_that_the_former_directory_has_granted():
 
 
 def test_request_for_an_admission_in_another_term_supersedes_nothing():
-    with WriteScript() as (script, n1, n2, _):
+    with WriteScript() as (_, n1, n2, _n3):
         future = RaftFuture(context(n1).runtime)
         context(n1).inbox.put(AdmissionRequested(future, n2.id, 1, False))
 
