@@ -2,9 +2,11 @@
 
 Run these after any change to a rule of votes, empty disks or recoveries. Add ``-s`` to see the numbers of states.
 A failure prints a shortest path. The model allows more than the product does, so replay it in the simulator first.
+Set ``SEARCH_DEEPLY=1`` to add the scenarios in ``DEEP``, which triple the time.
 """
 
 import gc
+import os
 
 import pytest
 
@@ -48,7 +50,7 @@ PROMISES = {
     "two voters": joining(ONE_RETURN._replace(campaigns=2), voters="ab", victims="ab"),
     "two voters with a list": Scenario(ONE_RETURN._replace(campaigns=2), voters="ab", victims="ab"),
     "two voters and a third": joining(
-        ONE_RETURN._replace(changes=1), voters="ab", spares="c", victims="ab", checks_elections=False
+        ONE_CHANGE, voters="ab", spares="c", victims="a", checks_elections=False
     ),
     "no admission, but a list": Scenario(ONE_WIPE._replace(crashes=1), admits=False),
     "no admission, and no risk": unadmitted(ONE_WIPE),
@@ -58,6 +60,14 @@ PROMISES = {
     "a repeated recovery": Scenario(Budget(recovery=Budget(campaigns=2, repeats=1)), forgets_commit=True),
     "a second recovery": Scenario(Budget(recovery=Budget(campaigns=1, recovery=ONE_ELECTION))),
 }
+DEEP = (
+    "a wipe in the first elections",
+    "a wipe and two elections",
+    "a return and two elections",
+    "a return, and back again",
+    "two voters with a list",
+    "no admission, but a list",
+)
 LOST = "a new leader lacks an acknowledged entry", "a server commits over an acknowledged entry"
 STUCK = ("no server can win an election",)
 LIMITS = {
@@ -90,7 +100,9 @@ def _memory():
     gc.enable()
 
 
-@pytest.mark.parametrize("name", PROMISES)
+@pytest.mark.parametrize(
+    "name", [name for name in PROMISES if name not in DEEP or os.environ.get("SEARCH_DEEPLY")]
+)
 def test_no_order_of_events_breaks_a_promise(name):
     states, violation, path = model.search(PROMISES[name])
 

@@ -172,6 +172,10 @@ def test_empty_start_without_a_quorum_of_the_others_supersedes_nothing(kind):
 
         swap(script, n2, original)
 
+        n1.raft.verify_leader().result(
+            5
+        )  # This also completes the round that the empty directory has caused.
+        script.run(0.1)
         assert script.submit(n1, b"a").result(15) == 1
 
 
