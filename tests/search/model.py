@@ -242,7 +242,9 @@ def between(me, peer, scenario):
         steps.append((f"{to} {verb} {disk.id}", noting(me, to, True) if is_granted else me, after))
     may_follow = me.role == "leader" and peer.disk.hard.term <= disk.hard.term
     if may_follow and rejects(peer, me, scenario):
-        steps += admission(me, peer)
+        # A leader contacts a non-member only for a change that it may append.
+        if is_settled(me) or real.view(disk).state.configuration.find(to):
+            steps += admission(me, peer)
     elif may_follow and peer.role != "discovery":
         try:
             steps += replicate(me, peer, is_waived(me, peer, scenario))
