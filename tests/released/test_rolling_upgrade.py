@@ -22,6 +22,37 @@ from tests.support.serve_processes import Process, is_ready
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_empty_member_rejoins_beside_the_previous_release(tmp_path, is_upgraded):
+    """A leader of either release takes the empty member back, which then elects a leader with an old member."""
+    old, members = code_of(PREVIOUS), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
+    first, second, third = IDS
+    codes = {first: PROJECT if is_upgraded else old, second: old, third: PROJECT}
+    servers = {id: Server(id, tmp_path / id, members, code=codes[id]) for id in IDS}
+
+    def kill(id):
+        server = servers.pop(id)
+        server.process.kill()
+        server.process.wait(WAIT_TIMEOUT)
+
+    try:
+        write(servers, range(3))
+        for server in servers.values():
+            server.ask("wait", 3)
+        kill(third)
+        write(servers, range(3, 6))
+        servers[third] = Server(third, tmp_path / "empty", members, code=PROJECT)
+        assert servers[third].ask("wait", 6) == 6
+        write(servers, range(6, 9))
+        assert servers[third].ask("wait", 9) == 9
+        kill(first)
+        assert len(write(servers, range(9, 10))) == 10
+    finally:
+        for id in list(servers):
+            kill(id)
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_rolling_upgrade_and_rollback_of_embedded_raft_servers(tmp_path):
     """Old and new servers exchange entries, votes and snapshots in both directions."""

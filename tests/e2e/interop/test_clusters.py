@@ -50,6 +50,7 @@ def test_mixed_cluster_survives_failures_and_membership_changes(go_server, tmp_p
         leaders_die_under_load(cluster)
         members_change(cluster, leader=go, language="py")
         members_change(cluster, leader=python, language="go")
+        members_change(cluster, leader=python, language="py")  # From now on, its requests name a generation.
         snapshot_is_sent(cluster, leader=go, follower=python)
         snapshot_is_sent(cluster, leader=python, follower=go)
 
