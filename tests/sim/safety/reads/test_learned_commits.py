@@ -96,6 +96,7 @@ def test_read_index_commits_no_entry_beyond_itself(script):
     assert read.is_done
 
 
+@pytest.mark.usefixtures("without_admissions")
 def test_learned_commit_of_the_catch_up_target_enables_voting(script):
     cluster = script(4)
     cluster.wipe("n2")
