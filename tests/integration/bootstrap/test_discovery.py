@@ -13,6 +13,8 @@ import grpc
 import pytest
 
 from pyraft import CantBootstrapError, NotLeaderError, Raft, RaftState, Server, UnsupportedProtocolError
+from pyraft.core import admission
+from pyraft.core.channel import Channel
 from pyraft.core.roles import discovery
 from pyraft.messages import (
     AppendEntriesRequest,
@@ -40,6 +42,14 @@ SHORT_TIMEOUT = 0.2
 @pytest.fixture(autouse=True)
 def capture_info_logs(caplog):
     caplog.set_level(logging.INFO, "pyraft")
+
+
+@pytest.fixture(autouse=True)
+def _without_admissions(monkeypatch):
+    """Give each server a channel that its peers do not know, so that no admission can end discovery."""
+    monkeypatch.setattr(
+        admission, "Channel", lambda node, name, respond: Channel(node, name + node.id, respond)
+    )
 
 
 class RecordingCluster(Cluster):

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pyraft import Raft, RaftError
+from pyraft import Raft
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, config, eventually, settle
 from tests.support.ports import free_addresses
@@ -114,22 +114,12 @@ def test_new_servers_wait_to_be_added_although_they_are_a_majority_of_the_list(f
         assert raft.last_index == 0
 
 
-def test_the_error_names_an_awaited_dead_voter_and_a_cure_that_works(fleet):
-    dead, alive = fleet.stop_a_follower()
+def test_a_new_server_is_added_although_a_voter_is_dead(fleet):
+    _, alive = fleet.stop_a_follower()
     fleet.start(alive + "d")
 
-    def error_that_names_it():
-        with pytest.raises(RaftError) as raised:
-            fleet.change(alive + "d", timeout=2)
-        return f"a response from {dead}." in str(raised.value) and str(raised.value)
-
-    error = eventually(error_that_names_it, "the error names the dead voter")
-    assert "call remove_server, omit it from bootstrap= and restart d" in error
-
-    fleet.change(alive)
-    fleet.stop("d")
-    fleet.start(alive + "d")
     fleet.change(alive + "d")
+
     fleet.check(alive + "d")
 
 
