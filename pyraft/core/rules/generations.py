@@ -88,7 +88,7 @@ def is_in_every_quorum(configurations: Configurations, commit: int, own_id: str,
     pair = {own_id, peer}
     is_committed = configurations.latest_index <= commit
     return _voters(configurations.latest) == pair and (
-        is_committed or _voters(configurations.committed) in (pair, {own_id}, set())
+        is_committed or _voters(configurations.committed) <= pair
     )
 
 

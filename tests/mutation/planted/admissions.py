@@ -175,4 +175,23 @@ ADMISSIONS = Suite(
     ),
 )
 
-SUITES = (ADMISSIONS,)
+RECOVERED = Suite(
+    "the first leader after a recovery admits its empty voters at once, and still owes the gap",
+    ("tests/sim/safety/test_recoveries.py",),
+    (
+        (
+            "recovered-leader-waits-for-a-quorum",
+            "core/leader/admissions.py",
+            "if state.recovery is not None and ",
+            "if False and ",
+        ),
+        (
+            "admission-completes-the-recovery",
+            "core/leader/admissions.py",
+            "gap_mark(self._leadership.gap_end)",
+            'b""',
+        ),
+    ),
+)
+
+SUITES = ADMISSIONS, RECOVERED
