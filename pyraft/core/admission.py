@@ -134,10 +134,10 @@ class Admission:
             leader = listed  # The leader may advertise the wrong address.
         # Also the time to ask again if a role other than the follower has discarded the answer.
         self._retry_at = now + seconds
-        self._call = self.channel.send(
+        self._call = call = self.channel.send(
             leader, {"id": node.id, "term": request.term, "voted": has_voted}, seconds
         )
-        self._call.add_done_callback(lambda call: node.inbox.put(AdmissionAnswered(*asked, call)))
+        call.add_done_callback(lambda _: node.inbox.put(AdmissionAnswered(*asked, call)))
 
     def on_answer(self, event: AdmissionAnswered) -> bool:
         """Handle the leader's answer, and return whether it has admitted this directory.

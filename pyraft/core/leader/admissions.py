@@ -24,7 +24,7 @@ from .read_index import ReadIndexRounds
 
 class _Pending(NamedTuple):
     request: AdmissionRequested
-    index: int
+    entry_index: int
     lease_ends_at: float  # on the suspend-aware clock
 
 
@@ -111,9 +111,12 @@ class Admissions:
         """Answer the requests whose entries are committed."""
         node = self._node
         for each in list(self.pending):
-            if each.index <= node.state.commit_index and each.lease_ends_at <= node.runtime.through_sleep():
+            if (
+                each.entry_index <= node.state.commit_index
+                and each.lease_ends_at <= node.runtime.through_sleep()
+            ):
                 self.pending.remove(each)
-                node.notifier.resolve(each.request.future, each.index)
+                node.notifier.resolve(each.request.future, each.entry_index)
 
     def fail_all(self) -> None:
         """Fail the pending requests, because the leadership has ended or a restore has replaced their entries."""

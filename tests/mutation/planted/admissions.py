@@ -89,7 +89,7 @@ ADMISSIONS = Suite(
         (
             "admission-precedes-its-commit",
             "core/leader/admissions.py",
-            "each.index <= node.state.commit_index and ",
+            "each.entry_index <= node.state.commit_index and ",
             "",
         ),
         (

@@ -111,6 +111,6 @@ class Rivals(AimedFault):
         seconds = self._timeout * rng.choice([0.02, 0.1, 0.2, 1.0])
         self._triggers.rules.append(Rule(links, (rng.choice(_ELECTION_KINDS),), seconds))
 
-    def _release(self, _: SimServer) -> None:
+    def _release(self, server: SimServer) -> None:
         if rules := self._triggers.rules:
             rules.pop(self._rng.randrange(len(rules)))
