@@ -89,13 +89,13 @@ ADMISSIONS = Suite(
         (
             "admission-precedes-its-commit",
             "core/leader/admissions.py",
-            "each.entry_index <= node.state.commit_index and ",
-            "",
+            "each.entry_index <= node.state.commit_index",
+            "True",
         ),
         (
             "admission-ignores-the-lease",
             "core/leader/admissions.py",
-            " and each.lease_ends_at <= node.runtime.through_sleep()",
+            "and each.lease_ends_at <= node.runtime.through_sleep()",
             "",
         ),
         (

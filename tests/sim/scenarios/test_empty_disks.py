@@ -19,6 +19,13 @@ class SingleBootstrapCluster(SimCluster):
             super()._bootstrap(server)
 
 
+@pytest.fixture
+def as_under_go(monkeypatch, without_admissions):
+    """Let an empty server vote for any candidate and follow it at once, as it does with hashicorp/raft."""
+    monkeypatch.setattr("pyraft.core.node.must_screen", lambda node, request: False)
+    monkeypatch.setattr("pyraft.testing.checkers.state.ObservedServer.screens", lambda *args: False)
+
+
 def put(cluster, key):
     return cluster.apply(encode_command(key, ("put", "1")))
 
@@ -37,6 +44,7 @@ def leave_n1_without_quorum(cluster, unreplicated=0):
     return n1, n2, n3
 
 
+@pytest.mark.usefixtures("as_under_go")
 def test_late_voter_campaigns_if_it_is_the_only_survivor_with_an_acknowledged_write():
     with SingleBootstrapCluster(3, 5) as cluster:
         n1, n2, n3 = leave_n1_without_quorum(cluster)
@@ -52,6 +60,7 @@ def test_late_voter_campaigns_if_it_is_the_only_survivor_with_an_acknowledged_wr
         assert cluster.apply(encode_command("x", ("get",))) == "1"
 
 
+@pytest.mark.usefixtures("as_under_go")
 def test_late_voter_does_not_wait_for_uncommitted_entries_of_a_crashed_leader():
     with SingleBootstrapCluster(3, 5) as cluster:
         n1, n2, n3 = leave_n1_without_quorum(cluster, unreplicated=3)
@@ -65,6 +74,7 @@ def test_late_voter_does_not_wait_for_uncommitted_entries_of_a_crashed_leader():
         assert cluster.leader(60) is n2
 
 
+@pytest.mark.usefixtures("as_under_go")
 def test_late_voter_with_part_of_a_crashed_leaders_uncommitted_entries_campaigns():
     """The log of n3 is longer than that of n2, but ends before the first entry of the leader's term."""
     with SingleBootstrapCluster(3, 5, config=Config(max_append_entries=1, max_inflight_appends=1)) as cluster:

@@ -180,6 +180,7 @@ def test_server_removed_while_partitioned_does_not_disrupt_the_cluster(start):
     check_outcome(cluster)
 
 
+@pytest.mark.usefixtures("without_admissions")  # Without a quorum, the leader could not admit the new server.
 def test_uncommitted_configuration_is_rolled_back(start):
     cluster = start(servers=3, seed=7)
     put(cluster, "x", "0")
