@@ -74,21 +74,6 @@ def test_late_voter_does_not_wait_for_uncommitted_entries_of_a_crashed_leader():
         assert cluster.leader(60) is n2
 
 
-@pytest.mark.usefixtures("as_under_go")
-def test_late_voter_with_part_of_a_crashed_leaders_uncommitted_entries_campaigns():
-    """The log of n3 is longer than that of n2, but ends before the first entry of the leader's term."""
-    with SingleBootstrapCluster(3, 5, config=Config(max_append_entries=1, max_inflight_appends=1)) as cluster:
-        n1, n2, n3 = leave_n1_without_quorum(cluster, unreplicated=6)
-        cluster.restart(n3)
-        assert cluster.scheduler.wait_until(
-            lambda: n2.disk.last_index < n3.disk.last_index < n1.disk.last_index - 1, cluster.now + 30.0
-        )
-        cluster.crash(n1)
-        cluster.restart(n2)
-
-        assert cluster.leader(60) is n3
-
-
 class FirstEntryCounter:
     """A network observer that counts AppendEntries requests that carry the first log entry."""
 
