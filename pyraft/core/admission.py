@@ -49,7 +49,7 @@ def describe_unadmitted(id: str, is_superseded: bool) -> str:
     )
 
 
-class Admission:
+class DirectoryAdmission:
     """One server's requests for admission, and its endpoint for those of the others."""
 
     def __init__(self, node: NodeServices) -> None:

@@ -18,7 +18,7 @@ from ..runtime.threads import Inbox, Runtime, Task
 from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotMeta
 from ..transport.base import IncomingRpc, Transport
-from .admission import Admission
+from .admission import DirectoryAdmission
 from .apply.fsm_runner import FsmRunner
 from .direct_reads import DirectReads
 from .notifier import Notifier
@@ -96,7 +96,7 @@ class NodeContext(NodeServices):
         self.spawn = spawn
         self.rng: random.Random = runtime.random(f"election:{config.local_id}")
         self.foreign_logs = ForeignLogFilter(state, self.header)
-        self.admission = Admission(self)
+        self.admission = DirectoryAdmission(self)
         self.outcome_check = OutcomeCheck(self)  # Thread-safe.
         self.leadership_changed = Waiters(runtime)
         self.leaderships = LeadershipCounter(runtime)

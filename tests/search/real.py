@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pyraft import Config, Configuration, Log, LogType, recovery
 from pyraft.configuration import encode_configuration
 from pyraft.core import rpc_handlers
-from pyraft.core.admission import Admission
+from pyraft.core.admission import DirectoryAdmission
 from pyraft.core.roles import vote_guard
 from pyraft.core.rules.election import HardState
 from pyraft.core.rules.generations import decode_generations, encode_generations, is_unadmitted
@@ -78,7 +78,7 @@ class Node:
         return OfflineAdmission(self)
 
 
-class OfflineAdmission(Admission):
+class OfflineAdmission(DirectoryAdmission):
     """Sends nothing, because the request and its answer are steps of the model. A call is its own answer."""
 
     def __init__(self, node):

@@ -23,6 +23,7 @@ from pyraft.core.read_index import ReadIndexThread
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.roles.follower import Follower
 from pyraft.core.state.events import CommandsForwarded
+from pyraft.core.state.generations import KnownGenerations
 from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
 from pyraft.testing.faults.aimed import wrong_address
@@ -58,6 +59,9 @@ def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
         ("priorities", "core"),
         ("overload", "on-disk"),
         ("wrong address", "core"),
+        ("swapped disk", "core"),
+        ("swapped disk", "on-disk"),
+        ("rivals", "core"),
     ],
 )
 def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workload):
@@ -192,6 +196,7 @@ def outlast_rejected_rival(self, rpc, on_rpc=Candidate._on_rpc):
         (ClusterFilter, "rejection", lambda *_: None, "wrong address", "log", 1),
         (ReadIndexThread, "_check_address", lambda *_: None, "wrong address", "health", 4),
         (base, "check_sender", lambda *_: None, "wrong address", "lease", 0),
+        (KnownGenerations, "is_own_superseded", lambda *_: False, "swapped disk", "I4", 1),
     ],
 )
 def test_short_seeds_find_the_bug(monkeypatch, owner, name, bug, fault, invariant, first):
