@@ -54,7 +54,7 @@ PROMISES = {
     ),
     "no admission, but a list": Scenario(ONE_WIPE._replace(crashes=1), admits=False),
     "no admission, and no risk": unadmitted(ONE_WIPE),
-    "the runbook": Scenario(Budget(recovery=Budget(campaigns=2, changes=1)), rebuilds=True),
+    "the runbook": Scenario(Budget(recovery=Budget(campaigns=1, changes=1)), rebuilds=True),
     "recovered logs differ": Scenario(Budget(writes=1, changes=1, recovery=ONE_ELECTION)),
     "recovered lists differ": Scenario(Budget(recovery=Budget(campaigns=2)), lists_itself_first=True),
     "a repeated recovery": Scenario(Budget(recovery=Budget(campaigns=2, repeats=1)), forgets_commit=True),
@@ -67,6 +67,8 @@ DEEP = (
     "a return, and back again",
     "two voters with a list",
     "no admission, but a list",
+    "a return beside a change",
+    "a repeated recovery",
 )
 LOST = "a new leader lacks an acknowledged entry", "a server commits over an acknowledged entry"
 STUCK = ("no server can win an election",)
