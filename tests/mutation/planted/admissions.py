@@ -172,19 +172,13 @@ ADMISSIONS = Suite(
             "START_OF_LOG if len(responses) == 1 else None",
             "None",
         ),
-    ),
-)
-
-RECOVERED = Suite(
-    "the first leader after a recovery admits its empty voters at once, and still owes the gap",
-    ("tests/sim/safety/test_recoveries.py",),
-    (
         (
             "recovered-leader-waits-for-a-quorum",
             "core/leader/admissions.py",
-            "if state.recovery is not None and ",
-            "if False and ",
+            "state.recovery is not None",
+            "False",
         ),
+        ("recovered-leader-never-waits", "core/leader/admissions.py", " and is_first_request:", ":"),
         (
             "admission-completes-the-recovery",
             "core/leader/admissions.py",
@@ -194,4 +188,4 @@ RECOVERED = Suite(
     ),
 )
 
-SUITES = ADMISSIONS, RECOVERED
+SUITES = (ADMISSIONS,)

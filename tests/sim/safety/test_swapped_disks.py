@@ -6,6 +6,7 @@ import pytest
 
 from pyraft.core.rules.election import LogPosition
 from pyraft.core.state.events import AdmissionAnswered, AdmissionRequested
+from pyraft.core.state.recovery import Recovery, marked_gap_end
 from pyraft.futures import RaftFuture
 from pyraft.messages import AppendEntriesRequest, AskRequest, InstallSnapshotRequest, ReadIndexRequest
 from pyraft.observers import FailedHeartbeatObservation
@@ -398,6 +399,23 @@ def test_empty_voter_does_not_elect_the_other_of_two_whose_change_is_uncommitted
             script.campaign(n1)
 
         assert not is_leading(n1) and "does not know that its configuration" in problems(n1)
+
+
+def test_first_leader_after_a_recovery_admits_each_voter_once_without_a_commit():
+    with WriteScript() as (script, n1, n2, _):
+        script.intercept("lose request", entries_from(3))
+        script.restart(n1)
+        script.elect(n1)
+        node = context(n1)
+        node.state.recovery, node.leadership.gap_end = Recovery(2, 1000), 1000
+
+        start_empty(script, n2)
+        script.until(lambda: generation(n2))
+        assert marked_gap_end(n1.disk.entry(generation(n2).index)) == 1000
+
+        start_empty(script, n2)
+        script.run(10)
+        assert generation(n2) is None
 
 
 def test_new_member_is_not_reported_as_failed_while_it_is_admitted():
