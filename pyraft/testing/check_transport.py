@@ -127,7 +127,7 @@ def _expect_fields_intact(
             handler.respond = lambda _, response=response: response
             for actual, sent in ((call(request), response), (handler.next(f"{request}").request, request)):
                 if isinstance(sent, ReadIndexRequest) and actual == ReadIndexRequest(sent.header):
-                    continue  # A codec written before 0.4 drops the term, which only costs a round trip.
+                    continue  # A codec may drop the term, which only costs a round trip.
                 if found := differences(actual, sent):
                     findings.setdefault(type(sent), found)
     assert not findings, "; ".join(findings.values())

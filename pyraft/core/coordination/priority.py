@@ -124,7 +124,6 @@ class LeaderPriority:
             "id": node.id,
             "started_at": started_at,
             "priority": node.config.leader_priority,
-            "applied": node.fsm.applied.index,  # Leaders before 0.5 require it.
             "delay": delay,
         }
         call = self._channel.send(leader, claim, timeout)

@@ -54,8 +54,8 @@ class LogChecksums(NamedTuple):
     """A compact summary of a log's contents.
 
     Attributes:
-        since: The checksums cover the entries after this index. It is 0 unless an older version or another
-            library wrote the start of the log without checksums.
+        since: The checksums cover the entries after this index. It is 0 unless the start of the log was
+            stored without checksums, as by hashicorp/raft.
         checkpoints: The checksums at indexes that are powers of two, so that any two logs have some in
             common; at the first entries of recent terms, where logs can diverge; and at any position that a
             request refers to.

@@ -203,7 +203,7 @@ def header_message(header: RpcHeader) -> pb.RPCHeader:
 def decode_header(message: Any, sender: bytes = b"") -> RpcHeader:
     """Return the header of ``message``.
 
-    Older servers send no ID, and some send their address only in a separate field, passed as ``sender``.
+    hashicorp/raft before 1.3.7 sends no ID, and may send its address only in the field passed as ``sender``.
     """
     header = message.rpc_header
     return _header_values(header.id, header.addr or sender, header.protocol_version)

@@ -92,7 +92,7 @@ def get_bytes(fields: Fields, name: bytes) -> bytes:
 def get_header(fields: Fields, sender: bytes = b"") -> RpcHeader:
     """Return the RPC header in ``fields``.
 
-    Older servers send no ID, and some send their address only in the field named by ``sender``.
+    hashicorp/raft before 1.3.7 sends no ID, and may send its address only in the field named by ``sender``.
     """
     try:
         if addr := fields[b"Addr"]:

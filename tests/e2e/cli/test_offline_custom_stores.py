@@ -81,7 +81,7 @@ def test_every_combination(names, tmp_path, capsys):
     for name in names:
         for command in ["check"], ["recover", "--yes"]:
             assert flag(name) in pyraft(capsys, *command, folder, *flags({*names} - {name}), code=2).err
-    assert "add 1 to 'count'" in pyraft(capsys, "log", folder, *flags(names), "--l", 99).out
+    assert "add 1 to 'count'" in pyraft(capsys, "log", folder, *flags(names), "--last", 99).out
     report = json.loads(pyraft(capsys, "check", folder, *flags(names), "--fsm=pyraft:Store", "--json").out)
     assert (report["id"], len(report["snapshots"]), report["replayed_commands"]) == ("n1", 1, 1)
     assert contents(folder) == before
