@@ -403,6 +403,16 @@ def test_declared_cache_is_neither_stored_nor_compared_with_members_that_store_i
     assert b"cache" not in shop.snapshot() and shop._digest_schema() != label
 
 
+@pytest.mark.parametrize("value", ["logging.getLogger('shop')", "threading.Lock()"])
+def test_resource_in_init_is_refused_with_a_remedy_that_works(value):
+    with pytest.raises(ConfigError, match="another resource in the class body"):
+        define("pass", init=f"self.helper = {value}")()
+    shop = define("bool(self.helper)", f"helper = {value}")()
+    capabilities_of(shop)
+    steps(shop, 1)
+    assert b"helper" not in shop.snapshot()
+
+
 def test_declaration_never_drops_an_attribute_of_the_instance():
     kind = define("self.price = n", "price = 1\n__transient__ = ['price', 'sales']")
     assert vars(restored(kind(), used(kind, 7).snapshot())) == {"sales": 1, "price": 7}
