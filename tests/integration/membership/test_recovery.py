@@ -932,6 +932,9 @@ def test_missing_or_unreadable_file_is_rejected_with_its_path(tmp_path, read):
         read(tmp_path)
     path = tmp_path / "binary.json"
     path.write_bytes(b"\xff\xfe\x00[")
+    with pytest.raises(ConfigError, match=r"binary.json is not UTF-8 text"):
+        read(path)
+    path.write_bytes(b"[")
     with pytest.raises(ConfigError, match=r"failed to read .*binary.json as JSON"):
         read(path)
 

@@ -666,7 +666,9 @@ def test_failed_compaction_stops_server_and_resolves_snapshot_future():
 def test_configuration_survives_in_snapshot_after_compaction():
     with cluster_with(trailing_logs=0) as cluster:
         cluster.start()
-        cluster.leader().raft.add_nonvoter("n9", cluster.join("n9").address).result(WAIT_TIMEOUT)
+        raft = cluster.leader().raft
+        raft.add_nonvoter("n9", cluster.join("n9").address).result(WAIT_TIMEOUT)
+        index = raft.get_configuration().index
         cluster.write(3)
         for member in cluster.members.values():
             eventually(lambda m=member: len(m.fsm.applied) == 3, "applied")
@@ -678,7 +680,7 @@ def test_configuration_survives_in_snapshot_after_compaction():
 
         configuration = cluster.leader().raft.get_configuration()
         assert configuration.configuration.find("n9") is not None
-        assert configuration.index == 3
+        assert configuration.index == index >= 3
         cluster.check_nothing_lost()
 
 

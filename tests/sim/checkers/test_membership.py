@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from pyraft.configuration import Configuration, Server
@@ -16,8 +18,8 @@ from pyraft.core.rules.membership import Configurations
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.futures import ApiCallKind
 from pyraft.testing.checkers.timing import TimingChecker
+from pyraft.testing.faults import recovering
 from pyraft.testing.faults.membership import AskAtThaw
-from pyraft.testing.faults.recovering import recover
 from pyraft.testing.harness.calls import call_api
 from pyraft.testing.sim_kv import OnDiskKvFsm, encode_command
 from tests.support.simulated import QUICK, assert_violation
@@ -132,11 +134,13 @@ def test_change_of_two_voters_at_once_is_detected(cluster, monkeypatch):
     assert_violation(cluster, "I10", "changes several voters at once: n8, n9")
 
 
-def test_replicated_entry_of_a_recovery_may_change_several_voters():
+def test_replicated_entry_of_a_recovery_may_change_several_voters(monkeypatch):
+    # A gap would replace the entry with a snapshot.
+    monkeypatch.setattr(recovering, "recover_cluster", partial(recovering.recover_cluster, advance=0))
     with SimCluster(3, 1, fsm=OnDiskKvFsm, config=QUICK) as cluster:
         # The survivor has applied nothing, so it sends its whole log instead of a snapshot.
         cluster.run_until(lambda: cluster.servers["n1"].raft.last_index)
-        cluster.scheduler.spawn("operator", lambda: recover(cluster))
+        cluster.scheduler.spawn("operator", lambda: recovering.recover(cluster))
         leader, added = cluster.leader(), cluster.servers["n2"]
         assert len(leader.raft.get_configuration().configuration.voters) == 1
 

@@ -56,7 +56,7 @@ def test_leadership_waits_for_the_earlier_terms_and_has_a_higher_token(script):
 def test_term_that_ends_during_the_check_is_skipped(script, monkeypatch):
     cluster = script()
     leaderships, taken = cluster["n1"].leaderships(), []
-    cluster.pause_after_loading(monkeypatch, Leadership, "first_index", "n1-task")
+    cluster.pause_after_loading(monkeypatch, Leadership, "tenure", "n1-task")
     cluster.scheduler.spawn("n1-task", lambda: taken.append(leaderships._take()))
     cluster.settle()
     cluster.elect("n2", "n3")

@@ -16,7 +16,7 @@ from pyraft.core.state.node_state import (
 )
 from pyraft.errors import CorruptStoreError, StorageError
 from pyraft.log import Log, LogType
-from pyraft.logstore import InmemStore
+from pyraft.logstore import InmemStore, LogStore
 from pyraft.snapshots import InmemSnapshotStore, SnapshotMeta
 from tests.support.nodes import FailingStore, voters
 
@@ -128,12 +128,14 @@ def configuration_entry(index, *names):
     return Log(index, 1, LogType.CONFIGURATION, encode_configuration(voters(*names)))
 
 
-@pytest.mark.parametrize("has_an_index", [True, False], ids=["indexed store", "scanned store"])
-def test_restart_loads_latest_configuration_and_treats_previous_as_committed(has_an_index):
-    store = InmemStore()
+class ScannedStore(InmemStore):
+    configuration_indexes = LogStore.configuration_indexes
+
+
+@pytest.mark.parametrize("make_store", [InmemStore, ScannedStore], ids=["indexed store", "scanned store"])
+def test_restart_loads_latest_configuration_and_treats_previous_as_committed(make_store):
+    store = make_store()
     store.store_logs([configuration_entry(1, "s1"), Log(2, 1), configuration_entry(3, "s1", "s2"), Log(4, 1)])
-    if not has_an_index:
-        store.configuration_indexes = None
 
     state = NodeState("s1", store, store)
 
