@@ -13,11 +13,12 @@ from pyraft.configuration import Server as Member
 from pyraft.configuration import Suffrage
 from pyraft.core.state.founding import FOUNDED, WAITING_FILE
 from pyraft.server import Server
-from pyraft.transport import TcpTransport
+from pyraft.transport import TcpTransport, Tls
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
+from tests.support.tokens import OTHER_SECRET, SECRET
 
 
 @pytest.fixture(autouse=True)
@@ -148,9 +149,24 @@ def test_failed_command_names_the_silent_voter_and_leaves_no_permission(tmp_path
     eventually(
         lambda: "response from n2" in refusal(capsys, home, "--timeout", "0.2"), "the command says why"
     )
+    eventually(lambda: "Check that n2 is running" in refusal(capsys, home, "--timeout", "0.2"), "and the fix")
     start("n2", members)
     wait_until_it_asks(first)
     assert not first.status().last_index
+
+
+def test_failed_command_names_a_different_secret(tmp_path, capsys):
+    members = addresses(2)
+    with ExitStack() as stack:
+        for id, secret in ("n1", SECRET), ("n2", OTHER_SECRET):
+            transport = TcpTransport(members[id], tls=Tls.from_secret(secret))
+            stack.enter_context(
+                Raft.open(tmp_path / id, id=id, fsm=Store(), bootstrap=members, transport=transport)
+            )
+        eventually(
+            lambda: "different secrets" in refusal(capsys, tmp_path / "n1", "--timeout", "0.2"),
+            "the command says why",
+        )
 
 
 def test_different_lists_are_reported_before_and_by_the_command(tmp_path, start, capsys):

@@ -190,8 +190,8 @@ ROLES = Suite(
         (
             "stale-first-error-kept",
             "core/roles/discovery.py",
-            "self._errors[server.id] = str(error)",
-            "self._errors.setdefault(server.id, str(error))",
+            'self._errors[server.id] = f"{server.id} at {server.address}: {reason}"',
+            'self._errors.setdefault(server.id, f"{server.id} at {server.address}: {reason}")',
         ),
         ("stale-queries-after-discovery", "core/roles/discovery.py", "signal.set()", "pass"),
         (
