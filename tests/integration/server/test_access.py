@@ -170,6 +170,13 @@ def test_clients_of_a_secret_need_a_token_and_the_ca(tmp_path, caplog):
     assert "share one CA" not in caplog.text
 
 
+def test_a_client_with_the_ca_of_another_secret_is_told_the_remedy(tmp_path, capsys):
+    (ca := tmp_path / "ca.pem").write_bytes(Tls.from_secret(OTHER_SECRET).ca)
+    with running(tmp_path, 1, tls=TLS, rights=RIGHTS) as (server,):
+        assert main(["get", "key", "--servers", server.clients, "--ca", str(ca), "--timeout", "2"]) == 3
+    assert "`pyraft ca`" in capsys.readouterr().err
+
+
 def test_a_plain_client_port_beside_a_secret_checks_tokens_and_the_host(tmp_path):
     with Server(
         tmp_path, id="n1", address="127.0.0.1:0", clients="http://127.0.0.1:0", tls=TLS, rights=RIGHTS
