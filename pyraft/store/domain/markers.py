@@ -38,6 +38,20 @@ def transient_advice(cls: type, names: Iterable[str], remedy: str) -> str:
     )
 
 
+def refuse_transient_state(cls: type, stored: Iterable[str]) -> None:
+    """Raise UpdateNeededError if ``cls`` itself lists one of the attributes that are ``stored`` regardless.
+
+    A base class may list such a name, so that a later class version can turn a cache into state.
+    """
+    inherited = {name for base in cls.__bases__ for name in listed_names(base)}
+    if names := sorted((listed_names(cls) - inherited).intersection(stored)):
+        raise UpdateNeededError(
+            f"{cls.__name__}.{TRANSIENT} lists {', '.join(names)}, but every attribute that __init__ sets is "
+            "replicated state, so a query that changes it makes the members differ. Define a cache in the class "
+            f"body instead. If it is state, remove it from {TRANSIENT}"
+        )
+
+
 def refuse_unless_transient(findings: Mapping[type, Mapping[str, str]], remedy: str) -> None:
     """Raise one UpdateNeededError for all data that a restart would reset, so that one edit is enough.
 

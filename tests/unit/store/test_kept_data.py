@@ -414,8 +414,15 @@ def test_resource_in_init_is_refused_with_a_remedy_that_works(value):
 
 
 def test_declaration_never_drops_an_attribute_of_the_instance():
-    kind = define("self.price = n", "price = 1\n__transient__ = ['price', 'sales']")
+    kind = define("self.price = n", "price = 1\n__transient__ = ['price']")
     assert vars(restored(kind(), used(kind, 7).snapshot())) == {"sales": 1, "price": 7}
+
+
+def test_declaration_of_an_attribute_that_init_sets_is_refused_unless_it_is_inherited():
+    kind = define("self.price = n", "__transient__ = ['sales']")
+    with pytest.raises(ConfigError, match=r"lists sales, .* Define a cache in the class body"):
+        capabilities_of(kind())
+    capabilities_of(type("Later", (kind,), {})())
 
 
 @pytest.mark.parametrize(
