@@ -495,8 +495,11 @@ class ClusterClient:
                 break
             # An election normally finishes within the timeout.
             if time.monotonic() + _RETRY_DELAY >= deadline:
+                advice = "see `pyraft status`"
+                if status.get("members") == []:
+                    advice += ". A new cluster first needs `pyraft init`"
                 raise ExitError(
-                    NOT_APPLIED, f"{status.get('headline', 'the cluster has no leader')}; see `pyraft status`"
+                    NOT_APPLIED, f"{status.get('headline', 'the cluster has no leader')}; {advice}"
                 )
             time.sleep(_RETRY_DELAY)
         closest = self._retry.endpoint

@@ -467,9 +467,8 @@ def _reject_prev_entry(node: NodeContext, request: AppendEntriesRequest) -> Appe
     is_empty = state.is_pristine
     before = state.hard_state.catch_up
     prev = LogPosition(request.prev_log_term, request.prev_log_entry)
-    if (
-        node.id not in state.generations.by_id
-    ):  # An admission has set a target that no later leader need raise.
+    # An admission has set a target that no later leader need raise.
+    if node.id not in state.generations.by_id:
         state.save_hard_state(
             state_after_rejection(state.hard_state, is_empty, request.term, request.leader_commit_index, prev)
         )

@@ -32,9 +32,8 @@ class SimServer:
         fsm_error: An exception that the state machine raises instead of applying commands, or None.
     """
 
-    _skips_admission = (
-        False  # Whether, from the next start on, its leaders act as if they knew no admissions.
-    )
+    # Whether, from the next start on, its leaders act as if they knew no admissions.
+    _skips_admission = False
 
     def __init__(self, id: str, disk: SimDisk, clock: SimClock) -> None:
         self.id = id
