@@ -256,11 +256,6 @@ def required_version(data: bytes) -> int:
     return _find_verb(data).version if data.startswith(_PREFIXES, 1) else INITIAL_VERSION
 
 
-def _preferred_version(data: bytes) -> int:
-    """Return the cluster version at which a command works best. Limits on attempts benefit from receipts."""
-    return _find_verb(data).preferred if data.startswith(_PREFIXES, 1) else INITIAL_VERSION
-
-
 def _find_verb(data: bytes) -> _Verb:
     return next(verb for prefix, verb in _LATER_VERBS.items() if data.startswith(prefix, 1))
 
@@ -411,12 +406,10 @@ class _Verb(NamedTuple):
     Attributes:
         version: The cluster version that the verb requires.
         check: Raises an error unless the fields of a decoded command are valid.
-        preferred: A higher cluster version at which the verb works better, if there is one.
     """
 
     version: int
     check: Callable[[list[Any]], None]
-    preferred: int = INITIAL_VERSION
 
 
 _KEY = partial(check_key, "key")
@@ -438,11 +431,8 @@ _VERBS = {
     "put_item": _Verb(
         QUEUE_OPTIONS,
         _fields(_NAME, _check_item, _DELAY, _number("max_attempts"), _number("max_size")),
-        preferred=QUEUE_RETRIES,
     ),
-    "take_item": _Verb(
-        QUEUE_OPTIONS, _fields(_NAME, _number("the argument of take_item")), preferred=QUEUE_RETRIES
-    ),
+    "take_item": _Verb(QUEUE_OPTIONS, _fields(_NAME, _number("the argument of take_item"))),
     "fail": _Verb(QUEUE_OPTIONS, _fields(_NAME, _TICKET, _check_error)),
     "withdraw": _Verb(QUEUE_OPTIONS, _fields(_NAME, _TICKET)),
     "purge": _Verb(QUEUE_OPTIONS, _fields(_NAME)),

@@ -22,7 +22,6 @@ from .table import Cells, PageLimits, SortedMap
 T = TypeVar("T")
 
 NO_SESSION = extensions._NO_SESSION
-preferred_version = commands._preferred_version
 report_delay_time = commands._report_time
 report_ttl_time = commands._report_ttl_time
 reset_clock = partial(extensions._encode, "clock")

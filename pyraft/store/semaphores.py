@@ -413,12 +413,9 @@ class SemaphoreTable:
         bytes: The approximate size of all queue items.
         tickets: The number of grants plus the number of waiting requests.
         clock: The time that leaders have reported for the delayed items.
-        failing: The name and position of each queue item that would have backed off at a higher cluster
-            version. It is not part of the replicated state.
     """
 
     def __init__(self) -> None:
-        self.failing: set[tuple[str, int]] = set()
         self._delayed: _Timeline = OrderedDict()
         self.clock = DelayClock()
         self._delay_count = 0  # The number of items that have a ``Delay``.
@@ -717,7 +714,6 @@ class SemaphoreTable:
             error = None
         if grant is not None:
             key = name, grant.item.position
-            self.failing.discard(key)
             is_retried = (
                 not is_acked and error is not None and not semaphore.is_last_attempt(ticket, grant.item)
             )
@@ -729,8 +725,6 @@ class SemaphoreTable:
                 self._delayed[key] = index
                 if delay:
                     self._add_delay(*key, Delay(delay))
-            elif is_retried and should_wait:
-                self.failing.add(key)
         self.bytes -= semaphore.end(ticket, is_acked, backs_off, error)
         semaphore.ticket_limits.pop(ticket, None)
         semaphore.backoffs.pop(ticket, None)

@@ -222,12 +222,10 @@ class GrantTracker:
         command: bytes,
         timeout: float | None,
         call_timeout: float | None,
-        preferred: bytes = b"",
     ) -> None:
         """Send the acquire command ``command``, and wait in the queue for up to ``timeout`` seconds.
 
-        ``call_timeout``, if set, replaces the client's timeout for the response to the command. See ``Command``
-        for ``preferred``.
+        ``call_timeout``, if set, replaces the client's timeout for the response to the command.
         """
         until = inf if timeout is None else self.context.deadline(timeout)
         response_timeout = call_timeout or self.context.timeout
@@ -238,7 +236,6 @@ class GrantTracker:
             partial(self._on_acquire_result, request, until),
             deadline=self.context.deadline(response_timeout),
             on_late_result=partial(self._on_late_result, request.name),
-            preferred=preferred,
         )
         future.request = request  # Set it last: if ``send`` raises, the finalizer has nothing to do.
 
@@ -271,12 +268,10 @@ class GrantTracker:
         session: str,
         done: DoneCallback | None = None,
         timeout: float | None = None,
-        preferred: bytes = b"",
     ) -> None:
         """Retry the release or ack ``command`` until a server responds or ``session`` ends.
 
-        ``done`` is called within ``timeout``, by default the client's, even if the retries continue. See
-        ``Command`` for ``preferred``.
+        ``done`` is called within ``timeout``, by default the client's, even if the retries continue.
         """
 
         def on_result(value: Any, error: BaseException | None) -> None:
@@ -293,9 +288,7 @@ class GrantTracker:
             )
             timer = self.context.timers.call_at(until, partial(done, None, timeout_error))
         try:
-            self._session.send(
-                Command(command, inf, on_result, flush_until=until, session=session, preferred=preferred)
-            )
+            self._session.send(Command(command, inf, on_result, flush_until=until, session=session))
         except NotAppliedError as error:  # The client is closed, and closing its session releases the grant.
             on_result(None, SessionEndedError() if self.context.is_closed else error)
 
@@ -308,9 +301,7 @@ class GrantTracker:
         timeout: float | None = None,
     ) -> None:
         """Release a ticket whose grant the application has not seen, so that it uses up no attempt."""
-        self.send_release(
-            commands.release(name, ticket), session, done, timeout, commands.withdraw(name, ticket)
-        )
+        self.send_release(commands.withdraw(name, ticket), session, done, timeout)
 
     def _withdraw_request(
         self, request: GrantRequest, ticket: int, session: str, done: DoneCallback | None = None
@@ -323,7 +314,7 @@ class GrantTracker:
     def release_unused(self, hold: Hold) -> None:
         """Release a grant that no caller will use."""
         if not hold.is_gone:
-            hold._release(commands.withdraw(hold._name, hold._ticket)).add_done_callback(
+            hold._end(commands.withdraw(hold._name, hold._ticket), lambda _: None).add_done_callback(
                 lambda done: done.exception()
             )
 
@@ -396,12 +387,11 @@ class GrantTracker:
         if self._settle(request):
             request.finish(None, SessionEndedError(self._session.id))
         command = Command(
-            commands.release(request.name, ticket),
+            commands.withdraw(request.name, ticket),
             inf,
             _ignore_result,
             flush_until=self.context.deadline(min(self.context.timeout, _MIN_ACQUIRE_TIMEOUT)),
             session=self.session_path,
-            preferred=commands.withdraw(request.name, ticket),
         )
         with suppress(NotAppliedError):  # Closing the session releases the ticket too.
             self._session.send(command, while_closing=True)
@@ -718,10 +708,7 @@ class Hold:
 
     def release(self) -> RaftFuture[None]:
         """Release the grant, and return a future that completes once other clients can acquire it."""
-        return self._release(b"")
-
-    def _release(self, preferred: bytes) -> ClientFuture[None]:
-        return self._end(commands.release(self._name, self._ticket), lambda _: None, preferred)
+        return self._end(commands.release(self._name, self._ticket), lambda _: None)
 
     def leave(self) -> ClientFuture[bool]:
         """Release the grant like ``release``, and report whether it had been lost unnoticed.
@@ -781,7 +768,6 @@ class Hold:
         self,
         command: bytes,
         transform: Callable[[Any], T],
-        preferred: bytes = b"",
         on_error: Callable[[], None] = _noop,
     ) -> ClientFuture[T]:
         # In a forked child, raise: the grant belongs to the parent process, which may still rely on it.
@@ -798,7 +784,7 @@ class Hold:
                 on_error()
             finish(value, error)
 
-        self._tracker.send_release(command, self._session, done, preferred=preferred)
+        self._tracker.send_release(command, self._session, done)
         return future
 
 

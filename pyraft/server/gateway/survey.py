@@ -108,6 +108,11 @@ def supported_features(about: Description) -> Features:
     )
 
 
+def has_gateway(about: Description) -> bool:
+    """Return whether a member with this description, which must not be empty, runs as a ``Server`` or an ``App``."""
+    return bool(about.get("has_gateway", True))
+
+
 def has_class(about: Description, version: int) -> bool:
     """Return whether a member can load a state of this class version."""
     return _version(about, "min_class_version") <= version <= _version(about, "max_class_version")
@@ -160,6 +165,11 @@ class Surveyor:
     def is_new_cluster(self) -> bool:
         """Whether this server has run since the cluster's creation, and has seen no member of an older release."""
         return self._internals.is_founder and not self._has_seen_older_release
+
+    @property
+    def has_gateway(self) -> bool:
+        """Whether this server runs as a ``Server`` or an ``App``."""
+        return True
 
     def knows_all_members(self) -> bool:
         """Return whether every member has responded to a survey at least once."""

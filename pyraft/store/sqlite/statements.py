@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from itertools import pairwise, takewhile
+from itertools import takewhile
 
 _TOKEN = re.compile(
     r"""--[^\n]* | /\*.*?(?:\*/|\Z) | \ufeff
@@ -47,11 +47,6 @@ def has_deferred_key(sql: str) -> bool:
         word != "not" and words[n : n + 3] == ["deferrable", "initially", "deferred"]
         for n, word in enumerate(words, 1)
     )
-
-
-def has_delete_action(sql: str) -> bool:
-    """Return whether a table definition has a foreign key that changes its row when the parent is deleted."""
-    return not {("delete", "cascade"), ("delete", "set")}.isdisjoint(pairwise(tokens(sql.lower())))
 
 
 def dropped_table(sql: str) -> str | None:

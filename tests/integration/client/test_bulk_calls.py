@@ -12,9 +12,7 @@ from pyraft.client import session
 from pyraft.runtime import ThreadRuntime
 from pyraft.server import Server
 from pyraft.server.gateway.futures import when_all_done
-from pyraft.server.http import session_routes
 from pyraft.store.extensions import read_extension
-from pyraft.store.versions import UNSIZED_RESULTS
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.sessions import Ledger
 
@@ -32,8 +30,7 @@ class Batches(Ledger):
 
 
 @contextmanager
-def client_at(version, tmp_path, monkeypatch, **options):
-    monkeypatch.setattr("pyraft.server.gateway.survey.MAX_VERSION", version)
+def serving(tmp_path, monkeypatch, **options):
     monkeypatch.setattr(session, "_BATCH_SECONDS", 1000)  # A busy machine would send smaller batches.
     state = Batches()
     with Server(
@@ -42,7 +39,6 @@ def client_at(version, tmp_path, monkeypatch, **options):
         server.raft.bootstrap_cluster(Configuration.of_voters({"n1": server.raft.status().address})).result()
         with server.client(ttl=8 * WAIT_TIMEOUT, timeout=8 * WAIT_TIMEOUT) as client:
             yield client, state
-        assert server.fsm.cluster_version == version
 
 
 @contextmanager
@@ -66,53 +62,8 @@ def send_in_bulk(client, command, count):
     return futures
 
 
-@pytest.mark.parametrize(
-    ("version", "command", "largest"),
-    [
-        (UNSIZED_RESULTS - 1, b"raise", 80),
-        (UNSIZED_RESULTS - 1, b"long3000", 151),
-        (UNSIZED_RESULTS - 1, b"small", 320),
-        (UNSIZED_RESULTS, b"raise", 320),
-        (UNSIZED_RESULTS, b"long3000", 320),
-    ],
-)
-def test_client_stays_far_from_the_size_limit_only_while_it_applies(
-    version, command, largest, tmp_path, monkeypatch
-):
-    with client_at(version, tmp_path, monkeypatch) as (client, state):
-        send_in_bulk(client, command, 16 + 64 + 256 + 320)
-    assert (max(state.sizes.values()), len(state.entries)) == (largest, 656)
-
-
-@pytest.mark.parametrize(
-    ("header", "command", "largest"),
-    [
-        (None, b"raise", 80),
-        (None, b"long3000", 151),
-        (None, b"small", 320),
-        ("", b"raise", 80),
-        ("unknown", b"raise", 80),
-    ],
-)
-def test_client_assumes_the_size_limit_if_a_response_has_no_cluster_version(
-    header, command, largest, tmp_path, monkeypatch
-):
-    """Members of earlier releases do not send the header, and a proxy may remove it."""
-    state_headers = session_routes._state_headers
-
-    def without_version(gateway):
-        headers = state_headers(gateway)
-        del headers["pyraft-cluster-version"]
-        return headers if header is None else headers | {"pyraft-cluster-version": header}
-
-    monkeypatch.setattr(session_routes, "_state_headers", without_version)
-    with client_at(UNSIZED_RESULTS - 1, tmp_path, monkeypatch) as (client, state):
-        send_in_bulk(client, command, 16 + 64 + 256 + 320)
-    assert (max(state.sizes.values()), len(state.entries)) == (largest, 656)
-
-
 def test_leader_appends_only_the_commands_whose_results_should_fit_in_a_response(tmp_path, monkeypatch):
-    with client_at(UNSIZED_RESULTS, tmp_path, monkeypatch) as (client, state):
+    with serving(tmp_path, monkeypatch) as (client, state):
         futures = send_in_bulk(client, b"long40000", 200)
     assert [len(future.result()) for future in futures] == [40_000] * 200
     assert (max(state.sizes.values()), len(state.entries)) == (26, 200)
@@ -125,7 +76,7 @@ def test_rejected_command_beyond_the_part_that_is_appended_fails_alone(fault, tm
             raise ConfigError("not a call")
 
     monkeypatch.setattr("pyraft.server.gateway.sessions.check_request", check_request)
-    with client_at(UNSIZED_RESULTS, tmp_path, monkeypatch) as (client, state):
+    with serving(tmp_path, monkeypatch) as (client, state):
         with held_back(client):
             futures = [client.apply(b"long40000") for _ in range(75)]
             rejected = client.apply(b"invalid") if fault == "invalid" else client.put("key", b"1")
@@ -138,7 +89,7 @@ def test_rejected_command_beyond_the_part_that_is_appended_fails_alone(fault, tm
 def test_keys_locks_and_queues_in_a_shortened_batch_reach_the_store(tmp_path, monkeypatch):
     """A part has 41 commands, so each of the four kinds in turn is the first and the last of a part."""
     names, large = [f"{number:02}" for number in range(60)], b"long100000"
-    with client_at(UNSIZED_RESULTS, tmp_path, monkeypatch, store=True) as (client, state):
+    with serving(tmp_path, monkeypatch, store=True) as (client, state):
         with held_back(client):
             rounds = [
                 (

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from pyraft import Client, ConfigError, QueueFullError, SessionEndedError
 from pyraft.client import QueueSize
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import send_http
 
 
 def kill_items(client, name, *items):
@@ -22,22 +22,6 @@ def kill_items(client, name, *items):
         queue.put(item).result()
         queue.take().result().requeue("it\nbroke").result()
     return queue
-
-
-@pytest.mark.usefixtures("upgraded_cluster")
-def test_consumer_without_a_limit_reports_its_error_once_a_producer_has_raised_the_version(tmp_path):
-    with running(tmp_path, size=1) as (server,), Client(server.clients, timeout=WAIT_TIMEOUT) as client:
-        queue = client.queue("q")
-        queue.put(b"old").result()
-        queue.take().result().requeue("ignored").result()
-        queue.take().result().done().result()
-        taken = queue.take()
-        assert send_http(server, "GET", "/v1/status?alone").json["cluster_version"] == 1
-        client.queue("q", max_attempts=1).put(b"new").result()
-        with pytest.raises(ValueError, match="x"), taken.result():
-            raise ValueError("\udc80" + "x" * 5000)
-        (letter,) = queue.dead_letters().result()
-        assert (letter.item, letter.error) == (b"new", "ValueError: ?".ljust(2000, "x"))
 
 
 def test_grant_that_the_application_never_saw_uses_up_no_attempt(client):

@@ -61,18 +61,6 @@ def test_item_returns_behind_the_others_after_its_backoff():
         assert [fail(worker)[0] for _ in range(3)] == [b"good", b"good", b"bad"]
 
 
-@pytest.mark.usefixtures("upgraded_cluster")
-def test_item_that_kills_its_workers_raises_the_cluster_version_and_backs_off():
-    with scenario() as sim:
-        producer, delivered = Caller(sim, LONG), []
-        for item in b"bad", b"good":
-            producer.do(commands.enqueue("q", item))
-        for _ in range(4):
-            delivered.append(take(Caller(sim)).item)
-            sim.cluster.run_until(lambda: not sim.gateway().store.granted())
-        assert delivered == [b"bad", b"bad", b"bad", b"good"]
-
-
 def reject_one_proposal(sim, backup):
     raft = sim.cluster.leader().raft
 
@@ -127,13 +115,3 @@ def test_only_queue_items_back_off_and_only_from_cluster_version_2(version):
     assert [grant.shelf for grant in clients.store.grants(ann)] == (
         ["door", "q"] if version == 1 else ["door"]
     )
-
-
-def test_item_that_succeeds_at_last_no_longer_asks_for_a_higher_cluster_version():
-    clients, wanted = Clients(), []
-    ann = clients.open()
-    clients.send(ann, commands.enqueue("q", b"flaky"))
-    for end in commands.release, commands.release, commands.ack:
-        clients.send(ann, end("q", clients.send(ann, commands.acquire("q"))[0]))
-        wanted.append(clients.fsm.wanted_version)
-    assert wanted == [1, QUEUE_BACKOFF, 1]

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from pyraft import Client, CommandFailedError, ConfigError, Log
+from pyraft import Client, ConfigError, Log
 from pyraft.client import QueueSize
 from pyraft.store import extensions
 from pyraft.store.codec import pack
@@ -82,17 +82,3 @@ def test_leader_ignores_a_preferred_form_of_a_later_release(client):
     queue._preferred = pack([1, "unknown"])
     queue.put(b"job").result()
     assert queue.take().result().item == b"job"
-
-
-@pytest.mark.parametrize("supported", [3, 4])
-@pytest.mark.usefixtures("upgraded_cluster", "patient_probes")
-def test_limit_raises_the_version_as_far_as_the_members_allow(tmp_path, monkeypatch, supported):
-    monkeypatch.setattr("pyraft.server.gateway.survey.MAX_VERSION", supported)
-    with running(tmp_path, size=2) as servers, Client(servers[0].clients, timeout=WAIT_TIMEOUT) as client:
-        queue = client.queue("q", max_attempts=5)
-        queue.put(b"job").result()
-        assert max(server.fsm.cluster_version for server in servers) == supported
-        if supported == 3:
-            with pytest.raises(CommandFailedError, match="version 4 is required.*upgrade pyraft on n"):
-                queue.take().result().requeue(delay="1h").result()
-            assert queue.take(WAIT_TIMEOUT).result().attempt == 2

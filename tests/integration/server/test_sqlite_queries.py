@@ -10,7 +10,6 @@ import pytest
 
 from pyraft import Client, query
 from pyraft.server import Server
-from pyraft.server.gateway.versions.enabling import ClusterVersions
 from pyraft.server.http import reads
 from pyraft.store import SqliteFSM, encode_call
 from pyraft.store.codec import pack
@@ -88,15 +87,3 @@ def test_a_slow_query_is_answered_without_waiting_for_the_later_ones(server, fsm
 
 def test_a_new_cluster_has_safe_drops_before_it_needs_them(server):
     eventually(lambda: server._app.gateway.versions.current >= 4, "the cluster version rises")
-
-
-@pytest.mark.parametrize("has_session", [True, False])
-@pytest.mark.usefixtures("upgraded_cluster")
-def test_the_command_after_a_cascading_key_already_has_safe_drops(request, monkeypatch, has_session):
-    monkeypatch.setattr(ClusterVersions, "tick", lambda *_: None)
-    server = request.getfixturevalue("server")
-    apply = server.client().apply if has_session else server._app.gateway.apply
-    apply(b"CREATE TABLE p (id PRIMARY KEY); INSERT INTO p VALUES (1)").result()
-    apply(b"CREATE TABLE c (p REFERENCES p ON DELETE SET NULL); INSERT INTO c VALUES (1)").result()
-    assert server._app.gateway.versions.current == 1  # Other applications can still roll back.
-    assert "the rows of c" in str(apply(b"DROP TABLE p").exception())

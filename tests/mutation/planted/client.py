@@ -217,19 +217,6 @@ DIRECT_REQUESTS = Suite(
     ),
 )
 
-BATCH_SIZES = Suite(
-    "a client stays far from a session's size limit unless a response says that the limit is gone",
-    ("tests/integration/client/test_bulk_calls.py",),
-    (
-        (
-            "missing-cluster-version-lifts-size-limit",
-            "client/session.py",
-            "not version.isdecimal() or int(version) < UNSIZED_RESULTS",
-            "version.isdecimal() and int(version) < UNSIZED_RESULTS",
-        ),
-    ),
-)
-
 FAIL_FAST = Suite(
     "a client with fail_fast never reports a command that may have been applied as not applied",
     ("tests/integration/client/test_fail_fast.py",),
@@ -265,7 +252,6 @@ SUITES = (
     LAGGING_WATCHES,
     SUSPENDED_CLIENTS,
     CLIENT_AVAILABILITY,
-    BATCH_SIZES,
     FAIL_FAST,
     SECOND_ATTEMPTS,
 )

@@ -69,7 +69,6 @@ def test_overwritten_ttls_count_until_the_entry_that_raises_the_version():
         last = put_with_ttl(cluster, "a")
     with pytest.raises(StateFullError):
         put_with_ttl(cluster, "a")
-    assert cluster.fsm.wanted_version == 2
 
     cluster.ask(raise_version(2))
 
