@@ -76,7 +76,7 @@ def main(kind, host, id, root, members):
     options = {"id": id, "address": members[id], "fsm": fsm, "bootstrap": members, "config": config}
     if host == "Server":
         from pyraft.server import Server
-        from pyraft.server.gateway.versions import enabling
+        from pyraft.store._duties import enabling
 
         if os.environ.get("SKIP_ROLLBACK_HOUR"):
             enabling._ROLLBACK_SECONDS, enabling._POLL_SECONDS = 0, 0.5

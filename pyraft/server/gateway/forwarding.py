@@ -18,8 +18,9 @@ from ...core.forwarding.forwarder import Batch, Forwarder, timeout_error
 from ...errors import NotAppliedError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
+from ...store._duties.requests import VERSION
 from ...store.codec import pack, unpack
-from .proposals import NOT_LEADER, UNKNOWN, VERSION, PendingProposal, ProposalOutcome, classify_error
+from .proposals import NOT_LEADER, UNKNOWN, PendingProposal, ProposalOutcome, classify_error
 
 _MAX_IN_FLIGHT = 4
 """RPCs in flight to one leader. Those to a former leader do not count, because it may never respond."""

@@ -24,14 +24,14 @@ from ...errors import RaftError
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Entry, Page, Sessions, Store
+from ...store._duties.requests import describe_request
+from ...store._duties.time_reports import TimeReports
 from ...store.changes import with_ttl
 from ...store.codec import unpack
-from ...store.commands import MAX_DELAY
 from ...store.internals import SessionsInternals, StoreInternals, report_ttl_time
 from ...store.session_table import SessionState
 from ...store.table import Cells
 from ...store.versions import KEY_OPTIONS
-from .proposals import describe_request
 
 _RPC_TIMEOUT = 1.0
 _CONFIRM_TIMEOUT = 30.0
@@ -41,39 +41,6 @@ _MIN_FETCH_INTERVAL, _MAX_FETCH_INTERVAL = 1.0, 30.0
 _MAX_MARKS_PER_RESPONSE = 5000
 _MAX_LAG = 0.3
 """Seconds by which another source may be ahead of this member's marks before that calls for any work."""
-_MIN_REPORT_INTERVAL, _MAX_REPORT_INTERVAL = 1.0, 10.0
-"""Seconds between two reports. A new leader reports more often, because it may not last either."""
-
-
-class TimeReports:
-    """The schedule on which the leader reports the passing time through the log, for TTLs or for delays.
-
-    Only the session expiry thread uses it.
-
-    Attributes:
-        following_at: The latest time at which this server was not the leader. The owner updates it.
-    """
-
-    def __init__(
-        self, raft: Raft, sessions: SessionsInternals, encode: Callable[[int, int], bytes], now: float
-    ) -> None:
-        """Start the series. ``encode`` receives the index of the previous report and the milliseconds since."""
-        self._raft = raft
-        self._sessions = sessions
-        self._encode = encode
-        self.following_at = self._reported_at = now
-
-    def report_if_due(self, now: float, previous: int, seconds: float) -> None:
-        """Propose that ``seconds`` have passed since the report at the index ``previous``, which is 0 for none.
-
-        Only one report can follow each other one.
-        """
-        interval = min(max((now - self.following_at) / 4, _MIN_REPORT_INTERVAL), _MAX_REPORT_INTERVAL)
-        if now - self._reported_at >= interval:
-            self._reported_at = now
-            command = self._encode(previous, int(min(seconds, MAX_DELAY) * 1000) if previous else 0)
-            future = self._raft.apply_log(self._sessions.store_entry(command), 0)
-            future.add_done_callback(lambda done: done.exception())  # The next report covers a failed one.
 
 
 class CommitTimes:

@@ -10,9 +10,10 @@ from ...errors import ConfigError, NotAppliedError, RaftError, UnsupportedProtoc
 from ...futures import IndexFuture, RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
+from ...store._duties.futures import chain
+from ...store._duties.requests import describe_request
 from ...store.codec import unpack
-from .futures import chain
-from .proposals import ChangeMembers, describe_request, unknown_member_error
+from .proposals import ChangeMembers, unknown_member_error
 
 _PROBE_TIMEOUT = 2.0
 

@@ -27,13 +27,13 @@ from ...observers import LeaderObservation, Observer
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, Store
+from ...store._duties.requests import describe_request
+from ...store._duties.survey import summarize_versions
 from ...store.codec import unpack
 from ...store.domain.machine import is_machine
 from ...store.internals import SessionsInternals, StoreInternals
 from ...store.semaphores import QueueSize, Requester, Summary
 from .health import assess, migration_warnings
-from .proposals import describe_request
-from .survey import summarize_versions
 
 MAX_VIEWERS = 200
 PERIOD = 0.5

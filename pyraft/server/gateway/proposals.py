@@ -28,9 +28,9 @@ from ...errors import (
 from ...futures import ApplyFuture, RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
+from ...store._duties.requests import STORE_DISABLED
 from ...store.codec import pack, pack_answer, pack_refusal, read_answer
 
-VERSION = 1
 MAX_RESPONSE_BYTES = 15 << 20
 """Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""
 _MAX_WAIT_SECONDS = 0.4
@@ -39,8 +39,6 @@ _RETRY_SECONDS = 3.0
 """The time that a rejected command must have left to be forwarded, admitted and applied in another attempt."""
 
 UNKNOWN_PROPOSAL = "this member does not recognize the proposal; it may be running an older version"
-STORE_DISABLED = "the cluster runs a custom state machine without keys, locks or queues"
-"""The start of an error message. It is part of the protocol: the forwarding member responds with 501."""
 
 OK, NOT_LEADER, NOT_APPLIED, UNKNOWN, INVALID, FAILED, TOO_LARGE, INVALID_COMMAND, TRANSFER_FAILED = range(9)
 """The kinds of outcome. The numbers are part of the wire format:
@@ -120,11 +118,6 @@ _TAGS: dict[type, str] = {
     ChangeMembers: "members",
     Migrate: "migrate",
 }
-
-
-def describe_request(*options: object) -> bytes:
-    """Encode the request for a member's description. A member ignores options that it does not know."""
-    return pack([VERSION, "who", *options])
 
 
 def encode_proposal(proposal: Proposal) -> WireProposal:

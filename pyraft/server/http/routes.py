@@ -28,13 +28,13 @@ from ...errors import (
 )
 from ...raft import RaftInternals
 from ...store import Entry, Sessions, commands, extensions
+from ...store._duties.requests import VERSION
+from ...store._duties.survey import summarize_versions
 from ...store.codec import command_error, pack
 from ...store.dispatch import check_request
 from ..gateway.gateway import Gateway
 from ..gateway.health import DOWN, assess, changed_replays, migration_warnings, sqlite_warnings
-from ..gateway.proposals import VERSION
 from ..gateway.sessions import MIN_TTL
-from ..gateway.survey import summarize_versions
 from .auth import ADMIN, READ, WRITE
 from .backup import BackupStreams
 from .conditions import Precondition, precondition_of

@@ -11,7 +11,7 @@ from pyraft import ConfigError, Configuration, RaftFuture, UnsupportedProtocolEr
 from pyraft.client import session
 from pyraft.runtime import ThreadRuntime
 from pyraft.server import Server
-from pyraft.server.gateway.futures import when_all_done
+from pyraft.store._duties.futures import when_all_done
 from pyraft.store.extensions import read_extension
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.sessions import Ledger

@@ -13,8 +13,8 @@ import pyraft
 from pyraft import Client, ConfigError, RaftError
 from pyraft.messages import AppendEntriesRequest, AskRequest, RpcHeader
 from pyraft.server import AccessList, Server, reload
-from pyraft.server.gateway.proposals import VERSION
 from pyraft.server.trust import MemberPortFilter
+from pyraft.store._duties.requests import VERSION
 from pyraft.store.codec import pack
 from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import tls as certificates

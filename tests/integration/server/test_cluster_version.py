@@ -8,8 +8,8 @@ import pytest
 
 from pyraft import Client, CommandFailedError, ConfigError, Log, Store, UnsupportedProtocolError
 from pyraft.cli.main import main
-from pyraft.server.gateway.survey import Features
 from pyraft.store import commands, extensions, read_answer
+from pyraft.store._duties.survey import Features
 from pyraft.store.versions import MAX_VERSION
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.gateways import followers, report_old_version, scenario
@@ -43,8 +43,8 @@ def test_version_stays_until_a_command_needs_it_and_survives_a_restart():
 
 
 def test_version_rises_by_itself_after_the_rollback_period(monkeypatch):
-    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._POLL_SECONDS", 1.0)
-    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._ROLLBACK_SECONDS", 6.0)
+    monkeypatch.setattr("pyraft.store._duties.enabling._POLL_SECONDS", 1.0)
+    monkeypatch.setattr("pyraft.store._duties.enabling._ROLLBACK_SECONDS", 6.0)
     with scenario() as sim:
         sim.cluster.run(2)
         upgrade = report_old_version(sim.gateway(followers(sim)[0]))
@@ -60,8 +60,8 @@ def test_version_rises_by_itself_after_the_rollback_period(monkeypatch):
 
 
 def test_a_former_leader_waits_for_the_whole_period_after_a_rollback_that_it_missed(monkeypatch):
-    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._ROLLBACK_SECONDS", 6.0)
-    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._POLL_SECONDS", 1.0)
+    monkeypatch.setattr("pyraft.store._duties.enabling._ROLLBACK_SECONDS", 6.0)
+    monkeypatch.setattr("pyraft.store._duties.enabling._POLL_SECONDS", 1.0)
 
     def lead(server):
         sim.wait(sim.cluster.leader().raft.leadership_transfer(server.id))
@@ -210,8 +210,8 @@ def test_update_starts_over_if_the_key_expires_after_it_was_read(tmp_path, is_re
 
 
 def test_each_version_has_a_rollback_period_of_its_own(monkeypatch):
-    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._POLL_SECONDS", 1.0)
-    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._ROLLBACK_SECONDS", 6.0)
+    monkeypatch.setattr("pyraft.store._duties.enabling._POLL_SECONDS", 1.0)
+    monkeypatch.setattr("pyraft.store._duties.enabling._ROLLBACK_SECONDS", 6.0)
     with scenario() as sim:
         old = sim.gateway(followers(sim)[0])
         describe = old.describe

@@ -72,7 +72,7 @@ def test_a_cluster_of_the_previous_release(start, seed, monkeypatch):
     operator.take_steps(2)
 
     # Skip the hour for which an upgraded cluster keeps its cluster version.
-    monkeypatch.setattr("pyraft.server.gateway.versions.enabling._ROLLBACK_SECONDS", 0)
+    monkeypatch.setattr("pyraft.store._duties.enabling._ROLLBACK_SECONDS", 0)
     operator.restart_all()
     eventually(lambda: all(each.server.fsm.cluster_version == MAX_VERSION for each in operator.members))
     operator.check_health()

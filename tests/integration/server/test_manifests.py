@@ -25,9 +25,9 @@ from pyraft import (
 )
 from pyraft.log import Log
 from pyraft.raft import RaftInternals
-from pyraft.server.gateway.migrations import Migrations
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
+from pyraft.store._duties.migrations import Migrations
 from pyraft.store.dispatch import call_in, class_versions, differences
 from pyraft.store.domain import fit
 from pyraft.store.domain.machine import manifest_of

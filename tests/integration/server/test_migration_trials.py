@@ -6,8 +6,8 @@ import pytest
 
 from pyraft import CommandFailedError, ConfigError, Replicated, command, query
 from pyraft.cli.main import main
-from pyraft.server.gateway import migrations
 from pyraft.store import SqliteFSM, commands, encode_call, read_answer
+from pyraft.store._duties import migrations
 from pyraft.store.dispatch import class_versions
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.deployments import Deployment

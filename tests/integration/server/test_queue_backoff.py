@@ -7,8 +7,8 @@ import io
 import pytest
 
 from pyraft import Log, NotAppliedError, RaftFuture
-from pyraft.server.gateway.queue_backoff import backoff_seconds
 from pyraft.store import Sessions, Store, commands
+from pyraft.store._duties.queue_backoff import backoff_seconds
 from pyraft.store.versions import QUEUE_BACKOFF, raise_version
 from tests.support.disruptions import (
     LONG,

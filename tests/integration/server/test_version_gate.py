@@ -19,8 +19,8 @@ from pyraft import (
     command,
 )
 from pyraft.server import Server
-from pyraft.server.gateway.survey import PROBE_TIMEOUT, Features, find_lacking
 from pyraft.store import SqliteFSM, commands, encode_call
+from pyraft.store._duties.survey import PROBE_TIMEOUT, Features, find_lacking
 from pyraft.store.versions import MAX_VERSION, raise_version
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.deployments import Deployment
@@ -206,7 +206,7 @@ def test_cluster_that_was_created_with_an_older_member_waits_for_it():
 
 def test_restarted_directory_keeps_the_rollback_period(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("pyraft.server.gateway.survey.MAX_VERSION", 1)
+        patch.setattr("pyraft.store._duties.survey.MAX_VERSION", 1)
         with running(tmp_path, 1) as (server,):
             server.client().put("a", b"1").result()
             address = server.raft.status().address

@@ -67,7 +67,7 @@ MUTANTS = (
     ),
     Mutant(
         name="release-activation-ignores-old-members",
-        file="server/gateway/calls/manifests.py",
+        file="store/_duties/manifests.py",
         before="terms = wanted - lacking.keys()",
         after="terms = set(wanted)",
         source="a call that only the upgraded members can run stops the others",

@@ -7,8 +7,8 @@ import pytest
 
 from pyraft import Log, Sessions
 from pyraft.fsm import UpdateNeededError
-from pyraft.server.gateway.calls.manifests import _revised
 from pyraft.store import dispatch, encode_call, encode_migration
+from pyraft.store._duties.manifests import _revised
 from pyraft.store.domain.edits import pinned
 from pyraft.store.domain.fit import Severity, class_facts, class_terms
 from pyraft.store.domain.manifest import Manifest, checksum, pack_manifests

@@ -85,7 +85,7 @@ MUTANTS = [
     ),
     Mutant(
         "decision-version-ignores-new-member",
-        "server/gateway/versions/enabling.py",
+        "store/_duties/enabling.py",
         "        if self._raft.status().configuration != survey.configuration:\n",
         "        if not self._raft.status().configuration.servers:\n",
         "a member that is added while the others are probed has not reported its version",

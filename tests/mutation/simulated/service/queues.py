@@ -10,7 +10,7 @@ from ..mutant import Mutant
 MUTANTS = [
     Mutant(
         "queue-delay-timed-like-a-backoff",
-        "server/gateway/queue_backoff.py",
+        "store/_duties/queue_backoff.py",
         "backoff_seconds(item.attempt) if remaining is None else remaining",
         "min(backoff_seconds(item.attempt), remaining or 30.0)",
         "a delay never ends early",

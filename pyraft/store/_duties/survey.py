@@ -14,12 +14,12 @@ from ...fsm import FSM, VersionedFSM
 from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
-from ...store import Sessions
-from ...store.codec import unpack
-from ...store.dispatch import class_versions, is_store, oldest_class_version, store_of
-from ...store.versions import INITIAL_VERSION, MAX_VERSION
+from .. import Sessions
+from ..codec import unpack
+from ..dispatch import class_versions, is_store, oldest_class_version, store_of
+from ..versions import INITIAL_VERSION, MAX_VERSION
 from .futures import chain, when_all_done
-from .proposals import describe_request
+from .requests import describe_request
 
 PROBE_TIMEOUT = 1.0
 

@@ -15,19 +15,19 @@ from itertools import islice
 from math import inf
 from typing import Any
 
-from ....errors import CommandFailedError, NotAppliedError
-from ....futures import RaftFuture
-from ....raft import Raft, RaftInternals
-from ....runtime import Runtime
-from ....store import Sessions
-from ....store.calls import MIGRATE, ONCE_TERM, Call
-from ....store.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
-from ....store.dispatch import call_in, class_versions
-from ....store.domain.edits import pinned
-from ....store.domain.fit import ATTRIBUTE, inherited_terms
-from ....store.domain.key_table import NO_KEYS
-from ....store.domain.machine import is_machine, manifest_of
-from ....store.domain.manifest import (
+from ...errors import CommandFailedError, NotAppliedError
+from ...futures import RaftFuture
+from ...raft import Raft, RaftInternals
+from ...runtime import Runtime
+from .. import Sessions
+from ..calls import MIGRATE, ONCE_TERM, Call
+from ..codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
+from ..dispatch import call_in, class_versions
+from ..domain.edits import pinned
+from ..domain.fit import ATTRIBUTE, inherited_terms
+from ..domain.key_table import NO_KEYS
+from ..domain.machine import is_machine, manifest_of
+from ..domain.manifest import (
     Manifest,
     Term,
     checksum,
@@ -36,12 +36,12 @@ from ....store.domain.manifest import (
     unpack_manifests,
     used_terms,
 )
-from ....store.domain.manifest_checks import describe_code, unusable_terms
-from ....store.internals import SessionsInternals, set_manifests
-from ....store.versions import MANIFESTS
-from ..futures import chain
-from ..proposals import describe_request
-from ..survey import Description, Survey, Surveyor
+from ..domain.manifest_checks import describe_code, unusable_terms
+from ..internals import SessionsInternals, set_manifests
+from ..versions import MANIFESTS
+from .futures import chain
+from .requests import describe_request
+from .survey import Description, Survey, Surveyor
 
 _TIMEOUT = 5.0  # Seconds for catching up, and for the entry.
 _REVIEW_SECONDS = 5.0

@@ -10,21 +10,21 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from ....core.rules.timing import MAX_TIME_AHEAD
-from ....fsm import capabilities_of
-from ....futures import RaftFuture
-from ....log import Log
-from ....raft import Raft, RaftInternals
-from ....runtime import Runtime
-from ....runtime.logs import GuardedLogger
-from ....store import Sessions
-from ....store.codec import read_answer
-from ....store.domain.machine import is_machine
-from ....store.internals import reset_clock
-from ....store.versions import CLOCK_RESETS
-from ..futures import chain
-from ..proposals import describe_request
-from ..survey import Survey, Surveyor
+from ...core.rules.timing import MAX_TIME_AHEAD
+from ...fsm import capabilities_of
+from ...futures import RaftFuture
+from ...log import Log
+from ...raft import Raft, RaftInternals
+from ...runtime import Runtime
+from ...runtime.logs import GuardedLogger
+from .. import Sessions
+from ..codec import read_answer
+from ..domain.machine import is_machine
+from ..internals import reset_clock
+from ..versions import CLOCK_RESETS
+from .futures import chain
+from .requests import describe_request
+from .survey import Survey, Surveyor
 
 _log = GuardedLogger(__name__)
 

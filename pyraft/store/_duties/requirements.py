@@ -7,20 +7,20 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from ....errors import CommandFailedError, UnsupportedProtocolError
-from ....futures import RaftFuture
-from ....raft import Raft
-from ....runtime import Runtime
-from ....runtime.logs import GuardedLogger
-from ....store import Sessions, pack_refusal
-from ....store.codec import TOO_EARLY
-from ....store.commands import required_version as required_store_version
-from ....store.dispatch import call_in, harmless_form, required_class_version, required_version
-from ....store.versions import INITIAL_VERSION
-from ..futures import chain
-from ..migrations import ClassVersionError
-from ..survey import PROBE_TIMEOUT, Features, Survey, find_lacking
+from ...errors import CommandFailedError, UnsupportedProtocolError
+from ...futures import RaftFuture
+from ...raft import Raft
+from ...runtime import Runtime
+from ...runtime.logs import GuardedLogger
+from .. import Sessions, pack_refusal
+from ..codec import TOO_EARLY
+from ..commands import required_version as required_store_version
+from ..dispatch import call_in, harmless_form, required_class_version, required_version
+from ..versions import INITIAL_VERSION
 from .enabling import RETRY_SECONDS, ClusterVersions
+from .futures import chain
+from .migrations import ClassVersionError
+from .survey import PROBE_TIMEOUT, Features, Survey, find_lacking
 
 _log = GuardedLogger(__name__)
 

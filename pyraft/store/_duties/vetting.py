@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from ....errors import ConfigError, UnsupportedProtocolError
-from ....futures import RaftFuture
-from ....raft import Raft
-from ....runtime import Runtime
-from ....store import Sessions
-from ....store.calls import ONCE_TERM
-from ....store.dispatch import class_versions, is_store
-from ....store.internals import SessionsInternals
-from ..futures import chain
-from ..proposals import describe_request
-from ..survey import (
+from ...errors import ConfigError, UnsupportedProtocolError
+from ...futures import RaftFuture
+from ...raft import Raft
+from ...runtime import Runtime
+from .. import Sessions
+from ..calls import ONCE_TERM
+from ..dispatch import class_versions, is_store
+from ..internals import SessionsInternals
+from .enabling import ClusterVersions, check_caught_up
+from .futures import chain
+from .requests import describe_request
+from .survey import (
     PROBE_TIMEOUT,
     Description,
     Features,
@@ -24,7 +25,6 @@ from ..survey import (
     has_class,
     supported_features,
 )
-from .enabling import ClusterVersions, check_caught_up
 
 T = TypeVar("T")
 

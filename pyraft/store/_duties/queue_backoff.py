@@ -20,11 +20,11 @@ from ...errors import RaftError
 from ...futures import RaftFuture
 from ...raft import Raft
 from ...runtime import Runtime
-from ...store import Sessions, Store, commands
-from ...store.internals import DelayState, SessionsInternals, StoreCursor, StoreInternals, report_delay_time
-from ...store.semaphores import FIRST_DELAYED_ATTEMPT, DelayClock
-from ...store.table import sorted_in_pieces
-from .key_ages import TimeReports
+from .. import Sessions, Store, commands
+from ..internals import DelayState, SessionsInternals, StoreCursor, StoreInternals, report_delay_time
+from ..semaphores import FIRST_DELAYED_ATTEMPT, DelayClock
+from ..table import sorted_in_pieces
+from .time_reports import TimeReports
 
 _FIRST_DELAY, _MAX_DELAY = 0.5, 30.0
 _MAX_PER_TICK = 200

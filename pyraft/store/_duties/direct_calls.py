@@ -13,16 +13,16 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
-from ....errors import EnqueueTimeoutError, NotAppliedError, ReadTimeoutError, WouldDeadlockError
-from ....futures import RaftFuture
-from ....raft import Raft
-from ....runtime import Runtime
-from ....status import RaftState
-from ....store import Sessions
-from ....store.codec import read_answer
-from ....store.dispatch import call_in, is_disabled_call
-from ....store.extensions import MARK
-from ..versions.requirements import CommandRequirements
+from ...errors import EnqueueTimeoutError, NotAppliedError, ReadTimeoutError, WouldDeadlockError
+from ...futures import RaftFuture
+from ...raft import Raft
+from ...runtime import Runtime
+from ...status import RaftState
+from .. import Sessions
+from ..codec import read_answer
+from ..dispatch import call_in, is_disabled_call
+from ..extensions import MARK
+from .requirements import CommandRequirements
 
 _LEADERLESS_SECONDS = 30.0  # As long as a forwarded command waits for a leader.
 _DISABLED = (

@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from ....futures import RaftFuture
-from ....runtime import Runtime
-from ....runtime.logs import GuardedLogger
-from ....store.versions import BASELINE
-from ..calls.first_session import FirstSession
-from .enabling import ClusterVersions
+from ...futures import RaftFuture
+from ...runtime import Runtime
+from ...runtime.logs import GuardedLogger
+from ...store._duties.enabling import ClusterVersions
+from ...store.versions import BASELINE
+from .first_session import FirstSession
 
 _log = GuardedLogger(__name__)
 

@@ -23,24 +23,24 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from ....errors import NotAppliedError, NotLeaderError, UnsupportedProtocolError
-from ....futures import RaftFuture
-from ....log import Log
-from ....raft import Raft
-from ....runtime import Runtime
-from ....runtime.logs import GuardedLogger
-from ....store import Sessions, extensions
-from ....store.calls import pack_migration
-from ....store.dispatch import class_versions, required_version, rules_in_use
-from ....store.domain.machine import is_machine
-from ....store.internals import SessionsInternals
-from ....store.versions import BASELINE, INITIAL_VERSION, MAX_VERSION, SQLITE_CALLS, raise_version
-from ..calls.clock import ClockRepair
-from ..calls.manifests import Manifests
-from ..futures import chain
-from ..migrations import ClassVersionError, Migrations
-from ..proposals import STORE_DISABLED
-from ..survey import (
+from ...errors import NotAppliedError, NotLeaderError, UnsupportedProtocolError
+from ...futures import RaftFuture
+from ...log import Log
+from ...raft import Raft
+from ...runtime import Runtime
+from ...runtime.logs import GuardedLogger
+from .. import Sessions, extensions
+from ..calls import pack_migration
+from ..dispatch import class_versions, required_version, rules_in_use
+from ..domain.machine import is_machine
+from ..internals import SessionsInternals
+from ..versions import BASELINE, INITIAL_VERSION, MAX_VERSION, SQLITE_CALLS, raise_version
+from .clock import ClockRepair
+from .futures import chain
+from .manifests import Manifests
+from .migrations import ClassVersionError, Migrations
+from .requests import STORE_DISABLED
+from .survey import (
     PROBE_TIMEOUT,
     Features,
     Survey,

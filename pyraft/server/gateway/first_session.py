@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from ....configuration import Server
-from ....errors import ConfigError, NotAppliedError, RaftError
-from ....futures import RaftFuture
-from ....raft import Raft, RaftInternals
-from ....runtime import Runtime
-from ....store import Sessions
-from ....store.internals import SessionsInternals
-from ....store.versions import INITIAL_VERSION
-from ..futures import chain, when_all_done
-from ..survey import PROBE_TIMEOUT, Surveyor, supported_features
+from ...configuration import Server
+from ...errors import ConfigError, NotAppliedError, RaftError
+from ...futures import RaftFuture
+from ...raft import Raft, RaftInternals
+from ...runtime import Runtime
+from ...store import Sessions
+from ...store._duties.futures import chain, when_all_done
+from ...store._duties.survey import PROBE_TIMEOUT, Surveyor, supported_features
+from ...store.internals import SessionsInternals
+from ...store.versions import INITIAL_VERSION
 
 
 class FirstSession:

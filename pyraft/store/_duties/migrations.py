@@ -19,12 +19,12 @@ from ...log import Log
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...runtime.logs import GuardedLogger
-from ...store import Sessions, extensions
-from ...store.calls import pack_migration
-from ...store.codec import pack, unpack
-from ...store.dispatch import class_versions, try_migration
+from .. import Sessions, extensions
+from ..calls import pack_migration
+from ..codec import pack, unpack
+from ..dispatch import class_versions, try_migration
 from .futures import chain, when_all_done
-from .proposals import VERSION
+from .requests import VERSION
 from .survey import PROBE_TIMEOUT, Survey
 
 _log = GuardedLogger(__name__)

@@ -1,1 +1,0 @@
-"""The admission of ``@command`` calls and sessions by the code that the members run."""
