@@ -18,6 +18,8 @@ class DiscardSnapshotStore(SnapshotStore):
     ``OnDiskFSM``, whose log is compacted anyway.
     """
 
+    is_local = True
+
     def create(
         self,
         version: int,

@@ -24,6 +24,8 @@ class InmemSnapshotStore(SnapshotStore):
     leader could send a follower a partial state, and a failed write would destroy the last good snapshot.
     """
 
+    is_local = True
+
     def __init__(self) -> None:
         # Holds more than one snapshot only briefly. Appending and removing are atomic, so no lock is needed.
         self._snapshots: list[_CompleteSnapshot] = []

@@ -22,10 +22,10 @@ _POLL_SECONDS = 1.0
 class RestoredSnapshot:
     """The latest snapshot that a restore has stored on this server."""
 
-    def __init__(self, node: NodeServices, store: SnapshotStore, is_custom: bool) -> None:
+    def __init__(self, node: NodeServices, store: SnapshotStore, is_remote: bool) -> None:
         self._node = node
         self._store = store
-        self._is_custom = is_custom
+        self._is_remote = is_remote
         self._accepted: SnapshotMeta | None = None  # Set by the main thread, and read by any thread.
 
     def accept_or_withdraw(
@@ -40,8 +40,8 @@ class RestoredSnapshot:
         Raises:
             StorageError: If neither is certain. The server must stop.
         """
-        if not self._is_custom:
-            # A built-in store is never late, so it needs the further steps only after an I/O error.
+        if not self._is_remote:
+            # A local store is never late, so it needs the further steps only after an I/O error.
             if self._is_listed(meta):
                 return True
             if self._is_missing(meta):
@@ -86,9 +86,9 @@ class RestoredSnapshot:
             other.id != meta.id and snapshot_position(other) >= snapshot_position(meta) for other in listed
         ):
             return False  # A start may prefer that other snapshot.
-        # A custom store that lists nothing may never do so, and the server could then not start without its
+        # A remote store that lists nothing may never do so, and the server could then not start without its
         # log. That is no reason to keep the log if a start depends on the listing already.
-        return bool(listed) or needs_earlier or not self._is_custom
+        return bool(listed) or needs_earlier or not self._is_remote
 
     def _withdraw(self, meta: SnapshotMeta, needs_earlier: bool) -> None:
         """Ensure that the store does not have ``meta``, or raise StorageError."""

@@ -283,6 +283,8 @@ class StagedSnapshotReader(io.BytesIO):
 class SimSnapshotStore(SnapshotStore):
     """One incarnation's snapshot store on a ``SimDisk``. Every call is a switch point."""
 
+    is_local = True
+
     def __init__(self, disk: SimDisk, runtime: SimRuntime) -> None:
         self._disk = disk
         self._runtime = runtime
