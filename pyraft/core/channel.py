@@ -26,7 +26,7 @@ class BytesChannel:
         rpc: The sender and receiver, which ``Node`` routes requests to, stops and joins.
     """
 
-    def __init__(self, node: NodeServices, name: str, respond: Handler) -> None:
+    def __init__(self, node: NodeServices, name: str, respond: Handler | None) -> None:
         """Create the endpoint without starting a thread.
 
         Args:

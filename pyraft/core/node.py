@@ -23,7 +23,7 @@ from ..errors import (
     ShutdownTimeoutError,
     TransportError,
 )
-from ..fsm import FSM
+from ..fsm import FSM, BackgroundDuties
 from ..futures import ShutdownFuture
 from ..logstore.base import LogStore, StableStore, check_stores_available
 from ..messages import (
@@ -64,6 +64,7 @@ from .roles.discovery import Discovery
 from .roles.follower import Follower
 from .roles.vote_guard import must_screen, screen_candidate
 from .rpc_handlers import finish_catch_up, handle_heartbeat_fast, validate_request, with_sender
+from .service_channels import ServiceChannels
 from .snapshot.backups import Backups
 from .snapshot.checkpointer import Checkpointer
 from .snapshot.disk_startup import check_not_on_disk, open_disk_state
@@ -198,8 +199,12 @@ class Node:
         self.forwarder = CommandForwarder(self.context)
         self.session_support = SessionSupport(self.context)
         self.code_versions = CodeVersions(self.context)
+        self.service_channels = ServiceChannels(self.context, self.app_rpc)
+        self.duties: BackgroundDuties | None = None  # Set before the server starts, or by ``adopt_duties``.
         self._channels = (
             self.forwarder.channel,
+            self.service_channels.gateway,
+            self.service_channels.duties,
             self.verifier.channel,
             self.coordinator.channel,
             self.code_versions.channel,
@@ -295,6 +300,8 @@ class Node:
         try:
             context.transport.attach(raft)
             self._threads.start()
+            if self.duties is not None:
+                self.duties.start()
             if context.config.stop_on_divergence:
                 self._check_replay()
             self._main = self._runtime.spawn(f"pyraft-{context.id}-main", self._run)
@@ -353,7 +360,7 @@ class Node:
         for channel in self._channels:
             if request.to.startswith(channel.prefix):
                 return channel.rpc
-        return self.app_rpc
+        return self.service_channels.receiver_of(request.data)
 
     def watch_leader(self) -> tuple[str, Callable[[], None]] | None:
         """Return the leader's address and a function that reports a refused connection to it, or None.
@@ -496,6 +503,8 @@ class Node:
         try:
             self._reject_pending()
             stuck = self._threads.join(self._grace)
+            if self.duties is not None:
+                self.duties.stop()
             for channel in self._channels:
                 channel.rpc.join(0.0)
             self.verifier.join()

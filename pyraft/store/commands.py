@@ -70,7 +70,7 @@ def write(
 
 
 def replace(key: str, value: bytes, revision: int) -> bytes:
-    """Encode a command that changes the value of a key and keeps its lifetime. It requires a ``Server``.
+    """Encode a command that changes the value of a key and keeps its lifetime. It requires ``Sessions``.
 
     An ephemeral key stays with its session, and a key with a TTL expires at its original time. The result of
     the command is the new revision.
@@ -88,7 +88,7 @@ def add(key: str, amount: int = 1, *, bound: bool = False) -> bytes:
 
     Args:
         bound: Whether a key that the command creates is deleted when the command's session ends. An existing
-            key keeps its lifetime. This option requires a ``Server``.
+            key keeps its lifetime. This option requires ``Sessions``.
     """
     return _encode("add_bound" if bound else "add", key, amount)
 
@@ -96,7 +96,7 @@ def add(key: str, amount: int = 1, *, bound: bool = False) -> bytes:
 def delete_prefix(prefix: str, *, confirm: bool = False) -> bytes:
     """Encode a command that atomically deletes all keys that start with ``prefix``.
 
-    The result of the command is the number of keys deleted. It requires a ``Server``.
+    The result of the command is the number of keys deleted. It requires ``Sessions``.
 
     Args:
         confirm: Must be True if ``prefix`` is empty, which deletes every key.
@@ -112,7 +112,7 @@ def enqueue(
     """Encode a command that appends ``item`` to the queue named ``shelf``.
 
     The result of the command is its log index, which determines the item's position in the queue. Each of the
-    options requires a ``Server``.
+    options requires ``Sessions``.
 
     Args:
         delay: Seconds after which the leader appends the item. Until then, no consumer can take it.
@@ -145,7 +145,7 @@ def take_item(name: str, max_attempts: int | None = None) -> bytes:
 
     Args:
         max_attempts: If this delivery fails, and the item has been delivered at least this many times, the item
-            becomes a dead letter. This option requires a ``Server``.
+            becomes a dead letter. This option requires ``Sessions``.
     """
     limit = _optional("max_attempts", max_attempts)
     return _encode("take_item", name, limit) if limit else acquire(name)
@@ -169,7 +169,7 @@ def ack(shelf: str, ticket: int) -> bytes:
 
 
 def fail(name: str, ticket: int, error: str) -> bytes:
-    """Encode a ``release`` that reports why an attempt failed. It requires a ``Server``.
+    """Encode a ``release`` that reports why an attempt failed. It requires ``Sessions``.
 
     If the item becomes a dead letter, it keeps the first 2,000 characters of ``error``.
     """
@@ -177,7 +177,7 @@ def fail(name: str, ticket: int, error: str) -> bytes:
 
 
 def withdraw(name: str, ticket: int) -> bytes:
-    """Encode a ``release`` that does not count as an attempt. It requires a ``Server``.
+    """Encode a ``release`` that does not count as an attempt. It requires ``Sessions``.
 
     It cancels a request that may have been granted in the meantime.
     """
@@ -185,7 +185,7 @@ def withdraw(name: str, ticket: int) -> bytes:
 
 
 def purge(name: str) -> bytes:
-    """Encode a command that removes the ready and the delayed items of a queue. It requires a ``Server``.
+    """Encode a command that removes the ready and the delayed items of a queue. It requires ``Sessions``.
 
     The result of the command is the number of items removed.
     """
@@ -193,7 +193,7 @@ def purge(name: str) -> bytes:
 
 
 def requeue_dead(name: str, id: int | None = None) -> bytes:
-    """Encode a command that requeues one dead letter, or all of a queue. It requires a ``Server``.
+    """Encode a command that requeues one dead letter, or all of a queue. It requires ``Sessions``.
 
     The result of the command is the number of items requeued.
     """
@@ -201,7 +201,7 @@ def requeue_dead(name: str, id: int | None = None) -> bytes:
 
 
 def purge_dead(name: str, id: int | None = None) -> bytes:
-    """Encode a command that removes one dead letter, or all of a queue. It requires a ``Server``.
+    """Encode a command that removes one dead letter, or all of a queue. It requires ``Sessions``.
 
     The result of the command is the number of dead letters removed.
     """

@@ -10,16 +10,14 @@ You need this module only to use ``Sessions`` with a client protocol of your own
 - ``Log(data=command, extensions=do(session, number, answered_below))`` applies a command once. Commands are
   applied in the order of their numbers. One that arrives early is rejected with ``NotAppliedError``; resend it
   after its predecessors.
-- A session caches at most 1,024 results of 1 MiB each. Keep at most 64 of its commands unacknowledged: without a
-  ``Server``, the cluster version stays below 6, and the total size of any further results decides whether a command
-  runs. That size may differ between members, as the text of an error does.
+- A session caches at most 1,024 results of 1 MiB each.
 - The leader's application must expire idle sessions with ``end_session(session, term)``. ``Sessions.open`` lists
   their TTLs.
 - After a restore, ``session_ended`` is called for the backup's sessions only after their TTL.
 
 You can add ``Sessions`` to an existing cluster, but every member must have it before the first session opens.
-Entries without these extensions and older snapshots still work, and a state with no open sessions is stored
-in your state machine's own format.
+Entries without these extensions and older snapshots still work, and a state without sessions or a cluster version
+is stored in your state machine's own format.
 """
 
 from __future__ import annotations
@@ -126,7 +124,7 @@ def do_in_store(session: int = 0, number: int = 0, answered_below: int = 0, ttl:
 def enable_store() -> bytes:
     """Encode an extension that enables the ``Store`` of ``Sessions(fsm, store=True)`` permanently.
 
-    A server without that option stops at the entry. A ``Server`` appends the
+    A server without that option stops at the entry. The leader appends the
     entry by itself once every member has the option.
     """
     return _encode("enable_store")

@@ -1,4 +1,4 @@
-"""Everything that ``pyraft.server`` needs from this package beyond its public interface.
+"""Everything that the duties and ``pyraft.server`` need from the state machines beyond their public interface.
 
 These are separate objects because a method of ``Store`` or ``Sessions`` would be a promise to applications, and
 could clash with a method of their subclasses.
@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from ..log import Log
 from . import commands, extensions
 from .changes import Cell, Entry, Page
+from .domain.machine import is_machine
 from .semaphores import DelayClock, Grant, Item, Summary
 from .session_table import SessionState
 from .sessions import Sessions
@@ -77,6 +78,12 @@ class SessionsInternals:
     def has_keys(self) -> bool:
         """Whether the state has keys of ``Client.call_once``."""
         return self._sessions._has_keys()
+
+    def keep_fixed_rules(self) -> None:
+        """Record that another member runs the state machine without ``Sessions``. See ``FIXED_RULES``."""
+        fsm: Any = self._sessions.fsm
+        if is_machine(fsm):
+            fsm._replicated.began_without_sessions = True
 
     def store_entry(self, command: bytes) -> Log:
         """Return an entry that applies ``command`` to the store, be that the state machine or beside it."""

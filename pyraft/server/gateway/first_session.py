@@ -40,7 +40,7 @@ class FirstSession:
         if sessions.cluster_version > INITIAL_VERSION and (
             not surveyor.is_new_cluster or surveyor.knows_all_members()
         ):
-            return False  # Only a new cluster raises its version without a response from every gateway.
+            return False  # Only a new cluster raises its version without a response from every member.
         return not SessionsInternals(sessions).states and not any(sessions.ended.values())
 
     @property
@@ -88,15 +88,15 @@ class FirstSession:
         calls = {member.id: self._internals.lacks_sessions(member) for member in others}
         responded: RaftFuture[None] = RaftFuture(self._runtime)
 
-        def ask_gateways(_: object) -> list[str] | RaftFuture[list[str]]:
+        def ask_duties(_: object) -> list[str] | RaftFuture[list[str]]:
             lacking = {id: None for id, call in calls.items() if call.result()}
             if not lacking:
                 return []
-            # A gateway knows about a ``Sessions`` that an application's wrapper hides from the Raft server.
+            # A gateway starts the duties of a ``Sessions`` that an application's wrapper hides from the Raft server.
             return chain(self._surveyor.probe(lacking), self._confirm, RaftFuture(self._runtime))
 
         when_all_done(list(calls.values()), lambda: responded.try_set_result(None))
-        return chain(responded, ask_gateways, future)
+        return chain(responded, ask_duties, future)
 
     def _confirm(self, probed: RaftFuture[Any]) -> list[str] | RaftFuture[list[str]]:
         supported = {id: supported_features(about or {}) for id, about in probed.result().items()}

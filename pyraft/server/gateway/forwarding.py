@@ -54,7 +54,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
         super().put(pending, may_wait)
 
     def _ask(self, leader: Server, request: bytes, seconds: float) -> RaftFuture[bytes]:
-        return self._raft.ask(leader.id, request, seconds)
+        return RaftInternals(self._raft).ask_gateway(leader.id, request, seconds)
 
     def _send(self, leader: Server, term: int) -> None:
         while self._waiting and sum(batch.term == term for batch in self._in_flight) < _MAX_IN_FLIGHT:

@@ -21,7 +21,7 @@ from math import inf
 from typing import Any
 
 from ...errors import RaftError
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...store import Entry, Page, Sessions, Store
 from ...store._duties.requests import describe_request
@@ -249,7 +249,7 @@ class KeyAges:
                     continue
                 peer.due = inf
             request = describe_request("ages", confirmed, peer.fetched)
-            rpc = self._raft.ask(member.id, request, _RPC_TIMEOUT)
+            rpc = RaftInternals(self._raft).ask_gateway(member.id, request, _RPC_TIMEOUT)
             rpc.add_done_callback(partial(self._on_fetched, epoch, peer))
 
     def _on_confirmed(self, epoch: int, read_index: Any) -> None:

@@ -80,7 +80,7 @@ class JoinHandler:
         if member.address == address and id == self._raft.leader_id:
             future.try_set_exception(_duplicate_server_error(member))
         elif member.address == address:
-            same_address_probe = self._raft.ask(id, describe_request(), _PROBE_TIMEOUT)
+            same_address_probe = RaftInternals(self._raft).ask_gateway(id, describe_request(), _PROBE_TIMEOUT)
             same_address_probe.add_done_callback(
                 lambda _: self._on_same_address_probed(same_address_probe, member, future)
             )

@@ -19,12 +19,13 @@ from typing import Any, NamedTuple, Protocol
 
 from ... import __version__
 from ..._addresses import client_address
+from ...core.app_rpc import NoListenerError
 from ...errors import ConfigError, RaftError, UnsupportedProtocolError
 from ...fsm import FSM
 from ...futures import RaftFuture
 from ...metrics import quantile
 from ...observers import LeaderObservation, Observer
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...store import Sessions, Store
 from ...store._duties.requests import describe_request
@@ -160,7 +161,7 @@ class Overview:
             if member.id == self._id or member.id in self._in_flight:
                 continue
             try:
-                response = self._raft.ask(member.id, request, poll_timeout(self._raft))
+                response = RaftInternals(self._raft).ask_gateway(member.id, request, poll_timeout(self._raft))
             except RaftError as error:
                 self._record_failure(member.id, error)
                 continue
@@ -181,7 +182,7 @@ class Overview:
 
     def _record_failure(self, id: str, error: Exception) -> None:
         """Record a failed poll. A member that does not support the RPC may still be healthy."""
-        answers = None if isinstance(error, UnsupportedProtocolError) else False
+        answers = None if isinstance(error, UnsupportedProtocolError | NoListenerError) else False
         self._reports[id] = {**self._reports.get(id, {}), "answers": answers, "error": str(error)}
 
     def _members(self, local: dict[str, Any]) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""The proposals that gateways forward to the leader over ``Raft.ask``, and their outcomes.
+"""The proposals that gateways forward to the leader on their own channel, and their outcomes.
 
 The response to ``[1, "do", [proposal, ...]]`` is ``[outcome, ...]``, and the response to ``[1, "who"]`` is
 the member's description of itself. All messages are msgpack. Receivers ignore unknown trailing fields.

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from ..._advice import to_cli_advice
 from ...configuration import Configuration, check_configuration
+from ...core.app_rpc import NoListenerError
 from ...errors import (
     ConflictError,
     EnqueueTimeoutError,
@@ -373,7 +374,7 @@ async def _describe_member(gateway: Gateway, id: str, timeout: float) -> dict[st
             return {**await gateway.who(id), "answers": True}
     except RaftError as error:  # A hashicorp/raft server does not support this RPC but may be healthy.
         return {
-            "answers": None if isinstance(error, UnsupportedProtocolError) else False,
+            "answers": None if isinstance(error, UnsupportedProtocolError | NoListenerError) else False,
             "error": str(error),
         }
     except TimeoutError:
@@ -498,7 +499,8 @@ async def _accept_replay(gateway: Gateway, request: Request, name: str) -> Respo
         raise NotAppliedError(f"{status.id} is not a member of a cluster; send the request to a member")
     rpc = pack([VERSION, "accept-replay"])
     futures: list[Any] = [
-        raft.accept_replay() if id == status.id else raft.ask(id, rpc, seconds) for id in ids
+        raft.accept_replay() if id == status.id else RaftInternals(raft).ask_gateway(id, rpc, seconds)
+        for id in ids
     ]
     results = await asyncio.gather(
         *(await_result(f, request, seconds) for f in futures), return_exceptions=True

@@ -67,7 +67,7 @@ class ClockRepair:
         if len(behind) < 2 or not survey.has_quorum():
             return None
         latest = max(about["clock"] for about in behind.values())  # The leader's own may be too early.
-        return self._raft.apply_log(Log(extensions=reset_clock(stuck, int(latest * 1e9))), 0)
+        return RaftInternals(self._raft).append(Log(extensions=reset_clock(stuck, int(latest * 1e9))))
 
     def _finish(self, ahead: float, reset: Any) -> None:
         self._retry_at = self._runtime.now() + _RETRY_SECONDS

@@ -1,7 +1,7 @@
-"""Check the calls that the application passes to ``Raft.apply`` on a server that has a gateway.
+"""Check the calls that the application passes to ``Raft.apply`` on a server that has ``Sessions``.
 
-A call that uses something new waits until the members have been asked about it. Later calls and barriers wait
-behind it, so they keep their order.
+A member's first command waits until a new cluster has tried to raise its version. A call that uses something new waits
+until the members have been asked about it. Later commands and barriers wait behind it, so they keep their order.
 """
 
 from __future__ import annotations
@@ -13,21 +13,27 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
-from ...errors import EnqueueTimeoutError, NotAppliedError, ReadTimeoutError, WouldDeadlockError
+from ...errors import (
+    EnqueueTimeoutError,
+    NotAppliedError,
+    RaftShutdownError,
+    ReadTimeoutError,
+    WouldDeadlockError,
+    WrongStateError,
+)
 from ...futures import RaftFuture
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...status import RaftState
 from .. import Sessions
 from ..codec import read_answer
-from ..dispatch import call_in, is_disabled_call
-from ..extensions import MARK
+from ..dispatch import is_disabled_call
 from .requirements import CommandRequirements
 
 _LEADERLESS_SECONDS = 30.0  # As long as a forwarded command waits for a leader.
 _DISABLED = (
-    "the first call of a SqliteFSM needs cluster version 4, which the leader enables once every member runs as a "
-    "Server. Nothing was changed. Start, move or upgrade the other members"
+    "the first call of a SqliteFSM needs a cluster version, which the leader enables once every member has "
+    "Sessions and responds. Nothing was changed. Start, move or upgrade the other members"
 )
 _SMALL_QUEUE = 64
 """Behind this many calls, a caller waits if it may. The thread that releases them cannot wait for space."""
@@ -49,6 +55,7 @@ class DirectCalls:
         self, raft: Raft, sessions: Sessions, requirements: CommandRequirements, runtime: Runtime
     ) -> None:
         self._raft = raft
+        self._guard_with = RaftInternals(raft).guard_proposals
         self._sessions = sessions
         self._requirements = requirements
         self._runtime = runtime
@@ -63,7 +70,6 @@ class DirectCalls:
     def __call__(
         self,
         data: bytes,
-        extensions: bytes,
         timeout: float | None,
         is_forwarded: bool,
         future: RaftFuture[Any],
@@ -72,13 +78,11 @@ class DirectCalls:
         """Call ``submit`` with the data and the remaining timeout, now or later, or fail ``future``. Thread-safe."""
         now = self._runtime.now()
         deadline = now + timeout if is_forwarded and timeout is not None else inf
-        # The gateway's own entries, such as the expiry of a session, must keep their place among its commands.
-        is_own = extensions.startswith(MARK) and call_in(self._sessions, data) is None
         capacity = self._raft.config.max_proposals
-        if not is_own and len(self._waiting) >= min(_SMALL_QUEUE, capacity):
+        if len(self._waiting) >= min(_SMALL_QUEUE, capacity):
             with suppress(TimeoutError, WouldDeadlockError):
                 self._drained.result(timeout)
-        if is_own or not (self._waiting or self._requirements.is_new(data) or self._is_disabled(data)):
+        if not (self._waiting or self._requirements.is_new(data) or self._is_disabled(data)):
             submit(data, self._remaining(timeout, deadline))
         elif len(self._waiting) >= capacity:
             future.try_set_exception(
@@ -95,6 +99,8 @@ class DirectCalls:
         with self._lock:
             late = [future for future, deadline in self._deadlines.items() if deadline <= now]
             is_parked, self._is_parked = self._is_parked, False
+            if not self._waiting and self._requirements.has_nothing_to_check:
+                self._guard_with(None)  # Commands then cost no more than without ``Sessions``.
         text = (
             self._why_disabled()
             if is_parked
@@ -141,6 +147,7 @@ class DirectCalls:
 
     def _put(self, call: _Waiting) -> None:
         with self._lock:
+            self._guard_with(self)  # If ``tick`` has just removed this gate, the next command would overtake.
             self._waiting.append(call)
             self._deadlines[call.future] = call.deadline
             if len(self._waiting) > 1:
@@ -169,6 +176,8 @@ class DirectCalls:
                 return
             is_claimed = self._claim(call.future)
             try:
+                if is_new and isinstance(error, RaftShutdownError | WrongStateError):
+                    raise error
                 if is_new and error is not None:
                     raise NotAppliedError(f"failed to ask the members whether they can run the call: {error}")
                 refusal = check.result()[-checked] if is_new else None

@@ -23,10 +23,10 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from ...errors import NotAppliedError, NotLeaderError, UnsupportedProtocolError
+from ...errors import NotAppliedError, UnsupportedProtocolError
 from ...futures import RaftFuture
 from ...log import Log
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...runtime.logs import GuardedLogger
 from .. import Sessions, extensions
@@ -39,8 +39,9 @@ from .clock import ClockRepair
 from .futures import chain
 from .manifests import Manifests
 from .migrations import ClassVersionError, Migrations
-from .requests import STORE_DISABLED
+from .requests import STORE_DISABLED, describe_request
 from .survey import (
+    NO_SESSIONS,
     PROBE_TIMEOUT,
     Features,
     Survey,
@@ -56,8 +57,8 @@ _log = GuardedLogger(__name__)
 RETRY_SECONDS = 1.0
 _ROLLBACK_SECONDS = 3600.0
 _POLL_SECONDS = 60.0
-_FOLLOWER_WAIT_SECONDS = 2 * RETRY_SECONDS
-"""How long a follower waits for the leader's ``tick`` to raise the version of a new cluster."""
+_SETTLE_SECONDS = 5.0
+"""How long a follower waits for the leader's attempt to raise the version."""
 _STORE = Features(BASELINE, store=True)
 
 _Step = tuple[Features, Log | None]
@@ -194,7 +195,7 @@ class ClusterVersions:
             return self._then(self._raft.read_index(PROBE_TIMEOUT), reject_unless_enabled)
         migrate = partial(self.migrations.migrate, required.class_version, survey, may_be_silent)
         if entry is not None:
-            applied: RaftFuture[Any] = self._raft.apply_log(entry, 0)
+            applied: RaftFuture[Any] = RaftInternals(self._raft).append(entry)
         elif self.manifests.is_enabled:  # The entry that follows the migration must find the new manifest.
             applied = self._then(
                 self.manifests.update(required.class_version), lambda done: done.result() or migrate()
@@ -243,9 +244,8 @@ class ClusterVersions:
         self._clock.tick(is_leader)
         if not is_leader:  # Only a leader's surveys would notice that a member has been rolled back.
             self._supported_since = inf
-        is_urgent = is_new or (
-            self.current < BASELINE and self._needs_baseline_now(self.surveyor.has_gateway)
-        )
+        is_low = self.current < BASELINE and not self.surveyor.has_member_without_channel
+        is_urgent = is_new or (is_low and self._needs_baseline_now(self.surveyor.has_gateway))
         if now >= self._polled_at + (RETRY_SECONDS if is_urgent else _POLL_SECONDS):
             if is_leader and self.current < MAX_VERSION:
                 self._polled_at = now
@@ -278,36 +278,47 @@ class ClusterVersions:
             ):  # A member that has never responded may be a Go server, unless the state rules that out.
                 is_due = self.relies_on_sessions or is_machine(self._sessions.fsm)
             else:
-                is_due = self._needs_baseline_now(all(map(has_gateway, filter(None, descriptions.values()))))
+                responses = [about for about in descriptions.values() if about is not None]
+                is_due = self._needs_baseline_now(all(map(has_gateway, responses)))
             return self.require(Features(BASELINE)) if is_due else None
 
         return self._then(self.surveyor.survey(), evaluate)
 
     def _needs_baseline_now(self, can_roll_back: bool) -> bool:
-        """Return whether an existing cluster should not wait, as it must not if its ``SqliteFSM`` rejects every call."""
+        """Return whether an existing cluster need not wait, or must not because its ``SqliteFSM`` rejects calls."""
         return can_roll_back or 0 < rules_in_use(self._sessions) < SQLITE_CALLS
 
-    def settle(self) -> RaftFuture[None]:
-        """Return a future that resolves once a new cluster has taken the highest version, or has failed to."""
-        settled: RaftFuture[None] = RaftFuture(self._runtime)
-        deadline = self._runtime.now() + _FOLLOWER_WAIT_SECONDS
+    def settle(self, required: int) -> RaftFuture[None]:
+        """Have the leader try to enable what is due, and the cluster version ``required``.
 
-        def attempt(caught_up: Any = None) -> None:
-            is_cut_off = caught_up is not None and caught_up.exception() is not None
-            if self.surveyor.is_new_cluster and self.current < MAX_VERSION and not is_cut_off:
-                self.raise_if_due().add_done_callback(wait_for_leader)
-            else:
-                settled.try_set_result(None)
+        The future resolves once this server has applied the result, or the attempt has failed. It never fails.
+        """
+        internals = RaftInternals(self._raft)
 
-        def wait_for_leader(raised: Any) -> None:
-            # This error means that no member stands in the way. Unlike a tick, a read also ends at shutdown.
-            if isinstance(raised.exception(), NotLeaderError) and self._runtime.now() < deadline:
-                self._raft.read_index(PROBE_TIMEOUT).add_done_callback(attempt)
-            else:
-                settled.try_set_result(None)
+        def ask_leader(surveyed: RaftFuture[Survey]) -> RaftFuture[Any]:
+            if NO_SESSIONS in surveyed.result().descriptions.values():
+                SessionsInternals(self._sessions).keep_fixed_rules()
+            leader = self._raft.leader_id
+            if leader in (None, self._raft.config.local_id):
+                return self.settle_here(required)
+            asked = internals.ask_duties(str(leader), describe_request("settle", required), _SETTLE_SECONDS)
+            return self._then(asked, lambda done: done.exception() or self._raft.read_index(PROBE_TIMEOUT))
 
-        attempt()
-        return settled
+        return self._ignoring_errors(self._then(self.surveyor.survey(), ask_leader))
+
+    def settle_here(self, required: int) -> RaftFuture[None]:
+        """Do the leader's part of ``settle``."""
+
+        def enable_rest(_: object) -> RaftFuture[Any]:
+            return self.require(Features(required, store=self._sessions.store is not None))
+
+        return self._ignoring_errors(self._then(self._ignoring_errors(self.raise_if_due()), enable_rest))
+
+    def _ignoring_errors(self, attempt: RaftFuture[Any]) -> RaftFuture[None]:
+        def retrieve(done: RaftFuture[Any]) -> None:
+            done.exception()
+
+        return self._then(attempt, retrieve)
 
     def _log_success(self, applied: Any) -> None:
         if applied.exception() is None:

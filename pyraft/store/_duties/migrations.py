@@ -84,7 +84,9 @@ class Migrations:
     def _try_on(self, id: str, version: int, timeout: float) -> RaftFuture[bytes]:
         if id == self._id:
             return self.try_here(version, timeout)
-        return self._raft.ask(id, pack([VERSION, "try-migration", version, timeout]), timeout)
+        return RaftInternals(self._raft).ask_duties(
+            id, pack([VERSION, "try-migration", version, timeout]), timeout
+        )
 
     def migrate(self, version: int, survey: Survey, may_be_silent: Container[str]) -> RaftFuture[None]:
         """Migrate the state from the leader, unless a trial fails. All members must have the class version.
@@ -165,8 +167,8 @@ class Migrations:
         self._report(text)
         raise ClassVersionError(text)
 
-    def poll(self) -> bool:
-        """Stop waiting for overdue trials, and return whether an attempt is in progress. Call this periodically."""
+    def poll(self) -> None:
+        """Stop waiting for overdue trials. Call this periodically."""
         waiting, is_leader = self._waiting, self._raft.leader_id == self._id
         if waiting is not None and (not is_leader or self._runtime.now() >= waiting[1]):
             waiting[0].try_set_result(None)
@@ -175,4 +177,3 @@ class Migrations:
             self._failed_version = 0
             self._interruptions, self._failure = 0, (None, -inf, "")
             self._report(None)
-        return self.running is not None

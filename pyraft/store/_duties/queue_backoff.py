@@ -18,7 +18,7 @@ from heapq import heappop, heappush
 
 from ...errors import RaftError
 from ...futures import RaftFuture
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from .. import Sessions, Store, commands
 from ..internals import DelayState, SessionsInternals, StoreCursor, StoreInternals, report_delay_time
@@ -39,7 +39,7 @@ def backoff_seconds(attempt: int) -> float:
 
 
 class QueueBackoff:
-    """The timers of the items that are delayed or backing off. Only the session expiry thread calls ``tick``."""
+    """The timers of the items that are delayed or backing off. Only the thread of the duties calls ``tick``."""
 
     def __init__(self, raft: Raft, sessions: Sessions, store: Store, runtime: Runtime) -> None:
         self._raft = raft
@@ -106,7 +106,9 @@ class QueueBackoff:
             _, name, position = timer = heappop(self._timers)
             if self._store.is_delayed(name, position):
                 proposed += 1
-                future = self._raft.apply_log(self._sessions.store_entry(commands.release(name, position)), 0)
+                future = RaftInternals(self._raft).append(
+                    self._sessions.store_entry(commands.release(name, position))
+                )
                 future.add_done_callback(partial(_retry_if_failed, self._failed, timer))
 
 

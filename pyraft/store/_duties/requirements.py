@@ -15,8 +15,9 @@ from ...runtime.logs import GuardedLogger
 from .. import Sessions, pack_refusal
 from ..codec import TOO_EARLY
 from ..commands import required_version as required_store_version
-from ..dispatch import call_in, harmless_form, required_class_version, required_version
-from ..versions import INITIAL_VERSION
+from ..dispatch import call_in, harmless_form, is_store, required_class_version, required_version
+from ..domain.machine import is_machine
+from ..versions import BASELINE, INITIAL_VERSION
 from .enabling import RETRY_SECONDS, ClusterVersions
 from .futures import chain
 from .migrations import ClassVersionError
@@ -128,11 +129,27 @@ class CommandRequirements:
 
     def is_new(self, command: bytes) -> bool:
         """Return whether a call that bypasses ``admit`` needs ``check_direct``."""
+        version = self._versions.current
+        # The cluster may turn out to be new, and then no command may precede the entry that sets its rules.
+        if (
+            command
+            and version < BASELINE
+            and (not self._has_caught_up or self._store_version(command) > version)
+        ):
+            return True
         if self._manifests.current is None:
             # A server that is still replaying its log cannot tell whether the state has a manifest.
             may_have_one = self._manifests.is_enabled or not self._has_caught_up
             return may_have_one and call_in(self._sessions, command) is not None
         return bool(required_class_version(self._sessions, command) or self._manifests.refusal(command))
+
+    @property
+    def has_nothing_to_check(self) -> bool:
+        """Whether ``is_new`` will never be true again."""
+        return self._versions.current >= BASELINE and not is_machine(self._sessions.fsm)
+
+    def _store_version(self, command: bytes) -> int:
+        return required_store_version(command) if is_store(self._sessions) else INITIAL_VERSION
 
     def check_direct(self, commands: Sequence[bytes]) -> RaftFuture[list[bytes | None]]:
         """Activate what the commands use, and return a future for the encoded refusal of each, or None.
@@ -143,7 +160,9 @@ class CommandRequirements:
         def start(caught_up: RaftFuture[Any]) -> Any:
             if not isinstance(caught_up.exception(), UnsupportedProtocolError):  # See ``check_caught_up``.
                 caught_up.result()
-            return self._then(self._versions.settle(), check)
+            if self._versions.current >= BASELINE:
+                return check(None)
+            return self._then(self._versions.settle(max(map(self._store_version, commands))), check)
 
         def check(_: object) -> Any:
             self._has_caught_up = True

@@ -8,7 +8,8 @@ from math import inf
 from operator import ge
 from typing import Any, NamedTuple
 
-from ...configuration import Configuration
+from ...configuration import Configuration, Server
+from ...core.app_rpc import NoListenerError
 from ...errors import ConfigError, RaftError, UnsupportedProtocolError
 from ...fsm import FSM, VersionedFSM
 from ...futures import RaftFuture
@@ -24,7 +25,10 @@ from .requests import describe_request
 PROBE_TIMEOUT = 1.0
 
 Description = Mapping[str, Any]
-"""A member's ``Gateway.describe``. It is empty for a server that runs but has no gateway."""
+"""What a member reports about itself. It is empty for a Go server, and for the previous release without a gateway."""
+
+NO_SESSIONS: Description = {"has_sessions": False, "has_gateway": False}
+"""The description of a member that runs its state machine without ``Sessions``, and therefore has no duties."""
 
 
 class Features(NamedTuple):
@@ -46,6 +50,7 @@ class Lacking(NamedTuple):
     class_version: list[str]
     store: list[str]
     response: list[str]
+    sessions: list[str]  # Those of ``cluster_version`` that need no upgrade, but the wrapper.
 
     def advice(self) -> str:
         """Return what the operator must do, or an empty string if no member lacks anything."""
@@ -54,8 +59,12 @@ class Lacking(NamedTuple):
             "upgrade the application on {}",
             "restart {} with store=True (pyraft serve --store)",
             "restart or remove {} (no response)",
+            "restart {} as a Server, or with Sessions around the state machine",
         )
-        return "; ".join(text.format(", ".join(ids)) for text, ids in zip(remedies, self, strict=True) if ids)
+        groups = self._replace(cluster_version=[id for id in self.cluster_version if id not in self.sessions])
+        return "; ".join(
+            text.format(", ".join(ids)) for text, ids in zip(remedies, groups, strict=True) if ids
+        )
 
 
 class Survey(NamedTuple):
@@ -75,11 +84,13 @@ def find_lacking(
 ) -> Lacking:
     """Return the members that do not support ``required``, or that are silent without being allowed to."""
     known = {id: supported_features(about) for id, about in descriptions.items() if about is not None}
+    too_old = [id for id, has in known.items() if has.cluster_version < required.cluster_version]
     return Lacking(
-        [id for id, has in known.items() if has.cluster_version < required.cluster_version],
+        too_old,
         [id for id, has in known.items() if has.class_version < required.class_version],
         [id for id, has in known.items() if has.store < required.store],
         [id for id in descriptions if id not in known and id not in may_be_silent],
+        [id for id in too_old if descriptions[id] == NO_SESSIONS],
     )
 
 
@@ -100,7 +111,7 @@ def describe_features(fsm: FSM) -> dict[str, Any]:
 
 
 def supported_features(about: Description) -> Features:
-    """Return what a member supports. A member without a gateway omits the fields."""
+    """Return what a member supports. A member without duties omits the fields."""
     return Features(
         _version(about, "max_cluster_version"),
         _version(about, "max_class_version"),
@@ -109,8 +120,8 @@ def supported_features(about: Description) -> Features:
 
 
 def has_gateway(about: Description) -> bool:
-    """Return whether a member with this description, which must not be empty, runs as a ``Server`` or an ``App``."""
-    return bool(about.get("has_gateway", True))
+    """Return whether a member runs as a ``Server`` or an ``App``. The description from a gateway omits the field."""
+    return bool(about and about.get("has_gateway", True))
 
 
 def has_class(about: Description, version: int) -> bool:
@@ -163,13 +174,22 @@ class Surveyor:
 
     @property
     def is_new_cluster(self) -> bool:
-        """Whether this server has run since the cluster's creation, and has seen no member of an older release."""
+        """Whether this server has run since the cluster's creation, and has seen no member of the previous release."""
         return self._internals.is_founder and not self._has_seen_older_release
 
     @property
     def has_gateway(self) -> bool:
         """Whether this server runs as a ``Server`` or an ``App``."""
-        return True
+        return self._internals.has_gateway
+
+    @property
+    def has_member_without_channel(self) -> bool:
+        """Whether a member was last found unable to take part in a survey, as a Go server is."""
+        return any(self._latest.get(member.id) == {} for member in self._internals.configuration.servers)
+
+    def describe(self) -> dict[str, Any]:
+        """Return this server's own description."""
+        return {**describe_features(self._fsm), "has_gateway": self.has_gateway}
 
     def knows_all_members(self) -> bool:
         """Return whether every member has responded to a survey at least once."""
@@ -178,7 +198,7 @@ class Surveyor:
     def survey(self) -> RaftFuture[Survey]:
         """Survey the members. Concurrent calls share one survey, because a member serves few RPCs at a time.
 
-        In a new cluster, a member that is down keeps its latest description: it has no older release to return to.
+        In a new cluster, a member that is down keeps its latest description: it has no release to roll back to.
         """
         with self._lock:
             if self._survey is not None and not self._survey.done():
@@ -190,7 +210,8 @@ class Surveyor:
         def finish(probed: RaftFuture[dict[str, Description | None]]) -> Survey:
             descriptions = probed.result()
             self._latest.update({id: about for id, about in descriptions.items() if about is not None})
-            if find_lacking(Features(MAX_VERSION), descriptions).cluster_version:
+            lacking = find_lacking(Features(MAX_VERSION), descriptions)
+            if lacking.cluster_version != lacking.sessions:
                 self._has_seen_older_release = True
             if self.is_new_cluster:
                 descriptions = {id: self._latest.get(id) for id in descriptions}
@@ -206,15 +227,25 @@ class Surveyor:
         Args:
             question: Another request than the one for the features, and this server's own answer to it.
         """
-        request, own = question or (describe_request(), describe_features(self._fsm))
+        request, own = question or (describe_request(), self.describe())
         future: RaftFuture[dict[str, Description | None]] = RaftFuture(self._runtime)
         descriptions: dict[str, Description | None] = dict.fromkeys(addresses)
         now, peers = self._runtime.now(), self._raft.status().peers
 
-        def record(id: str, rpc: RaftFuture[bytes]) -> None:
+        def record_sessions(id: str, lacks_sessions: RaftFuture[bool]) -> None:
+            descriptions[id] = NO_SESSIONS if lacks_sessions.result() else None
+
+        def record(id: str, rpc: RaftFuture[bytes]) -> RaftFuture[None] | None:
+            address = addresses[id]
+            member = Server(id, address) if address else self._internals.configuration.find(id)
+            if isinstance(rpc.exception(), NoListenerError) and member is not None:
+                # If a wrapper hides its ``Sessions``, the member counts as silent until its gateway has started.
+                asked = self._internals.lacks_sessions(member)
+                return chain(asked, partial(record_sessions, id), RaftFuture(self._runtime))
             descriptions[id] = _decode_description(rpc)
             if descriptions[id] is None and self._runtime.now() - now > PROBE_TIMEOUT / 2:
                 self._unanswered_at[id] = now
+            return None
 
         def is_still_down(id: str) -> bool:
             # Otherwise a machine that is off would cost every survey, and the commands behind it, a timeout.
@@ -226,7 +257,7 @@ class Surveyor:
                 if id == self._id:
                     descriptions[id] = own
                 elif address or not is_still_down(id):
-                    rpc = self._raft.ask(id, request, PROBE_TIMEOUT, address)
+                    rpc = self._internals.ask_duties(id, request, PROBE_TIMEOUT, address)
                     probes.append(chain(rpc, partial(record, id), RaftFuture(self._runtime)))
         except RaftError as error:  # The server is shut down.
             future.try_set_exception(error)
@@ -237,7 +268,7 @@ class Surveyor:
 def _decode_description(rpc: RaftFuture[bytes]) -> Description | None:
     try:
         description = unpack(rpc.result())
-    except (UnsupportedProtocolError, ConfigError):  # The server runs, but has no gateway.
+    except (UnsupportedProtocolError, ConfigError):  # The server runs, but has no duties.
         return {}
     except RaftError:
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ..commands import MAX_DELAY
 from ..internals import SessionsInternals
 
@@ -39,5 +39,5 @@ class TimeReports:
         if now - self._reported_at >= interval:
             self._reported_at = now
             command = self._encode(previous, int(min(seconds, MAX_DELAY) * 1000) if previous else 0)
-            future = self._raft.apply_log(self._sessions.store_entry(command), 0)
+            future = RaftInternals(self._raft).append(self._sessions.store_entry(command))
             future.add_done_callback(lambda done: done.exception())  # The next report covers a failed one.

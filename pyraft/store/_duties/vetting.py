@@ -90,6 +90,8 @@ class Vetting:
     def _why_unsuitable(self, address: str, about: Description) -> str:
         enabled = self._versions.enabled()
         lacking = find_lacking(enabled, {address: about})
+        if lacking.sessions:
+            return f"the cluster has a cluster version, which needs sessions: {lacking.advice()}"
         if lacking.cluster_version:
             return (
                 f"the cluster version is {self._versions.current}, but the server at {address!r} supports only version "

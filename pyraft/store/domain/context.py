@@ -40,7 +40,7 @@ class CommandContext:
 
         It is never earlier than the time that a previous command saw. If the leader's clock is behind that
         time, ``now`` stays at that time until the clock has caught up. The only exception is a time that is more
-        than a minute ahead of the clocks of a quorum, which a ``Server`` sets back.
+        than a minute ahead of the clocks of a quorum, which a leader with ``Sessions`` sets back.
         """
         self._clock = max(self._clock, self._log.appended_at)
         return _EPOCH + timedelta(microseconds=self._clock // 1000)

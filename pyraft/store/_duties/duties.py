@@ -1,0 +1,125 @@
+"""The duties that keep the rules of ``Sessions`` current, with one object and one thread for each ``Raft``.
+
+They raise the cluster version, record manifests, try migrations, set back the clock and resume queue items. None of
+them needs a client. Expiring sessions is not among them, because only the code that receives a client's keepalives
+can tell that the client is silent. That code is a gateway, or the application's own protocol.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from ...errors import ConfigError, RaftError
+from ...futures import RaftFuture
+from ...raft import Raft, RaftInternals
+from ...runtime import Task
+from ...runtime.logs import GuardedLogger
+from ..codec import pack, unpack
+from ..sessions import Sessions
+from .direct_calls import DirectCalls
+from .enabling import ClusterVersions
+from .futures import chain
+from .queue_backoff import QueueBackoff
+from .requirements import CommandRequirements
+from .vetting import Vetting
+
+_log = GuardedLogger(__name__)
+
+_TICK_SECONDS = 0.2
+_READY_SECONDS = 5.0
+_STOP_SECONDS = 1.0
+"""A tick waits only for the lock of the state machine, so a longer wait means that a command hangs."""
+
+
+class Describer(Protocol):
+    def describe(self) -> dict[str, Any]: ...
+
+
+class Duties:
+    """One member's duties. The methods are thread-safe.
+
+    Attributes:
+        gateway: The gateway, which gives a longer description of this member, or None.
+    """
+
+    def __init__(self, raft: Raft, sessions: Sessions) -> None:
+        self._raft = raft
+        self._id = raft.config.local_id
+        internals = RaftInternals(raft)
+        self._refusal = internals.refusal
+        runtime = self._runtime = internals.runtime
+        self.sessions = sessions
+        self.versions = ClusterVersions(raft, sessions, runtime)
+        self.vetting = Vetting(raft, sessions, self.versions, runtime)
+        self.requirements = CommandRequirements(raft, sessions, self.versions, runtime)
+        self.gateway: Describer | None = None
+        store = sessions.store
+        self._backoff = None if store is None else QueueBackoff(raft, sessions, store, runtime)
+        self._direct_calls = DirectCalls(raft, sessions, self.requirements, runtime)
+        self._stopping = runtime.signal()
+        self._task: Task | None = None
+        self._confirmation: tuple[int, RaftFuture[int]] | None = (
+            None  # A term, and a read index from that term.
+        )
+        internals.guard_proposals(self._direct_calls)
+        internals.serve_duties(lambda request: self.respond(unpack(request)))
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether nothing may be appended, because a migration is being tried or this member's state is wrong."""
+        return self.versions.migrations.running is not None or self._refusal.is_active
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._task = self._runtime.spawn(f"pyraft-{self._id}-duties", self._run)
+
+    def stop(self) -> None:
+        """Stop the thread, and fail the calls that wait for it."""
+        self._stopping.set()
+        if self._task is not None:
+            self._task.join(_STOP_SECONDS)
+
+    def _run(self) -> None:
+        while not self._stopping.wait(_TICK_SECONDS):
+            try:
+                self._tick()
+            except RaftError as error:  # Usually, the server is shutting down.
+                _log.debug("skipped the periodic duties: %s", error)
+        self._direct_calls.stop()
+
+    def _tick(self) -> None:
+        self._direct_calls.tick()
+        self.versions.migrations.poll()
+        if not self.is_paused:
+            is_leader = self._is_ready_leader()
+            self.versions.tick(is_leader)
+            if self._backoff is not None:
+                self._backoff.tick(is_leader)
+
+    def _is_ready_leader(self) -> bool:
+        """Return whether this server leads, and has applied every entry of the earlier terms."""
+        term = self._raft.term
+        if self._raft.leader_id != self._id:
+            return False
+        known_term, read = self._confirmation or (0, None)
+        if read is None or known_term != term or (read.done() and read.exception() is not None):
+            read = self._raft.read_index(_READY_SECONDS)
+            read.add_done_callback(lambda done: done.exception())
+            self._confirmation = term, read
+        return read.done() and read.exception() is None
+
+    def respond(self, request: Any) -> bytes | RaftFuture[bytes]:
+        """Respond to a decoded request from the duties of another member."""
+        versions = self.versions
+        match request:
+            case [1, "who", "code", int(version), list(terms), *_]:
+                return pack(versions.manifests.describe(version, terms))
+            case [1, "who", "settle", int(version), *_]:
+                return chain(versions.settle_here(version), lambda _: pack(None), RaftFuture(self._runtime))
+            case [1, "who", *_]:
+                about = (self.gateway or versions.surveyor).describe()
+                clock = self._runtime.wall_time_ns() / 1e9
+                return pack({**about, "holds_migrations": versions.holds_migrations, "clock": clock})
+            case [1, "try-migration", int(version), float(timeout), *_]:
+                return versions.migrations.try_here(version, timeout)
+        raise ConfigError("this member does not recognize the request. Upgrade pyraft on it")
