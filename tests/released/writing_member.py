@@ -76,9 +76,10 @@ def main(kind, host, id, root, members):
     options = {"id": id, "address": members[id], "fsm": fsm, "bootstrap": members, "config": config}
     if host == "Server":
         from pyraft.server import Server
-        from pyraft.store._duties import enabling
 
         if os.environ.get("SKIP_ROLLBACK_HOUR"):
+            from pyraft.store._duties import enabling
+
             enabling._ROLLBACK_SECONDS, enabling._POLL_SECONDS = 0, 0.5
         server = stack.enter_context(Server(f"{root}/{id}", clients="127.0.0.1:0", **options))
         raft, client = server.raft, server.client(timeout=20)

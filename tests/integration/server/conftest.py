@@ -31,8 +31,15 @@ def specific_timeouts(monkeypatch):
 @pytest.fixture
 def patient_probes(monkeypatch):
     """Let the probes for the members' features outlast a stall, because a late response counts as silence."""
-    for module in ("survey", "migrations", "versions.vetting", "calls.first_session"):
-        monkeypatch.setattr(f"pyraft.server.gateway.{module}.PROBE_TIMEOUT", STABLE_TIMEOUT)
+    for module in ("survey", "migrations", "vetting"):
+        monkeypatch.setattr(f"pyraft.store._duties.{module}.PROBE_TIMEOUT", STABLE_TIMEOUT)
+    monkeypatch.setattr("pyraft.server.gateway.first_session.PROBE_TIMEOUT", STABLE_TIMEOUT)
+
+
+@pytest.fixture
+def hidden_sessions(monkeypatch):
+    """Start each member's duties only with its gateway, as if a wrapper hid ``Sessions``. Until then, it is silent."""
+    monkeypatch.setattr("pyraft.store.sessions.create_duties", lambda sessions, raft: None)
 
 
 @pytest.fixture

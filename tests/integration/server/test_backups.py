@@ -204,7 +204,7 @@ def test_progress_is_shown_on_a_terminal(monkeypatch):
     assert terminal.getvalue().endswith("\r\x1b[K")
 
 
-@pytest.mark.usefixtures("upgraded_cluster")
+@pytest.mark.usefixtures("oldest_rules")
 def test_restore_that_would_stop_an_older_member_is_rejected(tmp_path, capsys):
     file = tmp_path / "delayed.backup"
     with running(tmp_path / "source", size=1) as (source,):

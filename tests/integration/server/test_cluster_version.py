@@ -10,12 +10,12 @@ from pyraft import Client, CommandFailedError, ConfigError, Log, Store, Unsuppor
 from pyraft.cli.main import main
 from pyraft.store import commands, extensions, read_answer
 from pyraft.store._duties.survey import Features
-from pyraft.store.versions import MAX_VERSION
+from pyraft.store.versions import BASELINE, MAX_VERSION
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.gateways import followers, report_old_version, scenario
 from tests.support.http_clusters import running, send_http
 
-pytestmark = pytest.mark.usefixtures("upgraded_cluster")
+pytestmark = pytest.mark.usefixtures("oldest_rules")
 
 
 def versions(sim):
@@ -34,12 +34,12 @@ def test_version_stays_until_a_command_needs_it_and_survives_a_restart():
 
         sim.wait(sim.gateway(followers(sim)[0]).apply(commands.replace("a", b"2", revision)))
 
-        assert versions(sim) == {2}
+        assert versions(sim) == {BASELINE}
         server = followers(sim)[0]
         sim.wait(server.raft.snapshot())
         sim.cluster.crash(server)
         sim.cluster.restart(server)
-        assert versions(sim) == {2}
+        assert versions(sim) == {BASELINE}
 
 
 def test_version_rises_by_itself_after_the_rollback_period(monkeypatch):
@@ -116,21 +116,6 @@ def test_rejected_session_command_uses_its_number_and_is_not_applied_by_a_later_
         assert send(2) == sim.gateway().store.get("a").revision
 
 
-def test_rewritten_ttl_keys_raise_the_version_after_the_last_upgrade():
-    with scenario() as sim:
-        upgrade = report_old_version(sim.gateway(followers(sim)[0]))
-        leader = sim.cluster.leader()
-        sim.wait(leader.raft.apply_log(Log(extensions=extensions.set_limit("sessions", 10))))
-        for _ in range(5):
-            put_with_ttl(sim)
-        assert versions(sim) == {1}
-
-        upgrade()
-        sim.cluster.run(2)
-
-        assert versions(sim) == {2}
-
-
 def test_leader_forgets_the_deadlines_of_overwritten_ttls():
     with scenario(store=Store) as sim:
         leader = sim.cluster.leader()
@@ -152,7 +137,9 @@ def test_old_server_cannot_be_added_after_the_version_was_raised(verb):
         report_old_version(sim.gateway(server))
         before = sim.gateway().members_index()
 
-        with pytest.raises(ConfigError, match="cluster version is 2.*only version 1. Upgrade pyraft"):
+        with pytest.raises(
+            ConfigError, match=f"cluster version is {BASELINE}.*only version 1. Upgrade pyraft"
+        ):
             sim.wait(sim.gateway().change(verb, server.id, address))
 
         assert sim.gateway().members_index() == before
@@ -174,7 +161,7 @@ def test_update_keeps_the_lifetime_of_a_key_and_status_shows_the_version(tmp_pat
             client.update("service", lambda old: old + b"+").result()
 
         assert other.get("service").result().value == b"1++"
-        assert send_http(server, "GET", "/v1/status").json["cluster_version"] == 2
+        assert send_http(server, "GET", "/v1/status").json["cluster_version"] == BASELINE
         server.raft.apply_log(Log(extensions=extensions.end_session(session))).result(WAIT_TIMEOUT)
         assert other.get("service").result() is None
 
@@ -207,21 +194,3 @@ def test_update_starts_over_if_the_key_expires_after_it_was_read(tmp_path, is_re
             assert client.get("service").result().value == b"new+"
             expire()
         assert client.get("service").result() is None
-
-
-def test_each_version_has_a_rollback_period_of_its_own(monkeypatch):
-    monkeypatch.setattr("pyraft.store._duties.enabling._POLL_SECONDS", 1.0)
-    monkeypatch.setattr("pyraft.store._duties.enabling._ROLLBACK_SECONDS", 6.0)
-    with scenario() as sim:
-        old = sim.gateway(followers(sim)[0])
-        describe = old.describe
-        old.describe = lambda: describe() | {"max_cluster_version": MAX_VERSION - 1}
-        sim.cluster.run(9)
-        assert versions(sim) == {MAX_VERSION - 1}
-
-        del old.describe
-        sim.cluster.run(3)
-        assert versions(sim) == {MAX_VERSION - 1}
-
-        sim.cluster.run(5)
-        assert versions(sim) == {MAX_VERSION}

@@ -42,7 +42,7 @@ def start(seed, tmp_path, monkeypatch, patient_probes):
 @pytest.fixture
 def some_without_a_manifest(seed, request):
     if seed % 3 == 2:
-        request.getfixturevalue("upgraded_cluster")
+        request.getfixturevalue("oldest_rules")
 
 
 @seeds(1, 8, 9, 48)

@@ -8,6 +8,7 @@ import pytest
 
 from pyraft import FSM, Client, CommandFailedError
 from pyraft.store import encode_call
+from pyraft.store.versions import BASELINE
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.deployments import Deployment
 from tests.support.gateways import followers, report_old_version
@@ -27,6 +28,7 @@ def deployment():
         yield sim
 
 
+@pytest.mark.usefixtures("hidden_sessions")
 def test_typed_call_never_reaches_a_member_of_an_older_release():
     with deployment() as sim:
         old, other = followers(sim)
@@ -41,7 +43,7 @@ def test_typed_call_never_reaches_a_member_of_an_older_release():
 
         upgrade()
         sim.cluster.run(3)
-        assert sim.cluster.leader().fsm.cluster_version == 3
+        assert sim.cluster.leader().fsm.cluster_version == BASELINE
         assert sim.call(Shop.place, TEA).lines == TEA
 
 

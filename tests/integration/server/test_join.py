@@ -12,6 +12,7 @@ from pyraft import ConfigError, NotAppliedError, RaftShutdownError
 from pyraft.core.replication.append_entries import RequestBuilder
 from pyraft.errors import NotDeliveredError
 from pyraft.futures import RaftFuture
+from pyraft.raft import RaftInternals
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import AccessList, Authorizer, Server
 from pyraft.server.gateway.membership import JoinHandler
@@ -253,13 +254,13 @@ def test_joining_with_a_new_id_at_a_members_address_names_that_member(tmp_path):
 
 def test_join_is_retried_after_an_unexpected_response(tmp_path):
     with running(tmp_path, 1) as (first,):
-        first.raft.answer_with(lambda question: b"5")
+        RaftInternals(first.raft).serve_gateway(lambda question: b"5")
         (own,) = free_ports(1)
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
             eventually(
                 lambda: "sent an unexpected response" in str(second._join_problem), "the problem is reported"
             )
-            first.raft.answer_with(first._app.gateway._handle_rpc)
+            RaftInternals(first.raft).serve_gateway(first._app.gateway._handle_rpc)
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
 

@@ -164,15 +164,9 @@ def test_a_path_works_with_ipv6(alone, cli):
         assert "n1" in cli(f"http://[::1]:{port}/store", "status")
 
 
-def test_an_app_warns_only_if_it_replaces_the_handler_of_the_application(alone, caplog):
+def test_an_app_leaves_the_handler_of_the_application_alone(alone):
     raft, fsm = alone
     raft.answer_with(bytes.upper)
-    raft.answer_with(None)
-    with closing(App(raft, fsm, insecure=True)) as first, closing(App(raft, fsm, insecure=True)):
-        raft.answer_with(bytes.upper)
-        App(raft, fsm, gateway=first.gateway, insecure=True)
-    App(raft, fsm, insecure=True).close()
-    assert "answer_with" not in caplog.text
-    raft.answer_with(bytes.upper)
-    App(raft, fsm, insecure=True).close()
-    assert caplog.text.count("replaced the handler bytes.upper") == 1
+    with closing(App(raft, fsm, insecure=True)):
+        assert raft.ask("n1", b"open").result(WAIT_TIMEOUT) == b"OPEN"
+    assert raft.ask("n1", b"closed").result(WAIT_TIMEOUT) == b"CLOSED"

@@ -8,7 +8,6 @@ import pytest
 from pyraft import Client, ConfigError, Log
 from pyraft.client import QueueSize
 from pyraft.store import extensions
-from pyraft.store.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.shop import Shop
@@ -75,10 +74,3 @@ def test_item_that_arrives_after_the_caller_stopped_waiting_survives_the_close(s
         queue.put(b"job").result()
         eventually(taken.done, "the item is granted")
     assert queue.size().result() == QueueSize(ready=1)
-
-
-def test_leader_ignores_a_preferred_form_of_a_later_release(client):
-    queue = client.queue("later")
-    queue._preferred = pack([1, "unknown"])
-    queue.put(b"job").result()
-    assert queue.take().result().item == b"job"

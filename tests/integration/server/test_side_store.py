@@ -17,6 +17,7 @@ from pyraft import (
 from pyraft.cli.main import main
 from pyraft.server import Server
 from pyraft.store import commands, encode_call
+from pyraft.store.versions import BASELINE
 from pyraft.testing import Violation
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.deployments import Deployment
@@ -71,6 +72,7 @@ def test_new_cluster_needs_only_a_quorum():
         cluster.run_until(lambda: absent.is_serving and absent.fsm.store.get("a") is not None)
 
 
+@pytest.mark.usefixtures("hidden_sessions")
 def test_first_leader_does_not_enable_the_store_without_a_quorum_that_supports_it():
     sim = Deployment(store=True)
     with sim.cluster as cluster:
@@ -100,7 +102,7 @@ def test_member_without_the_store_does_not_hold_back_the_cluster_version():
 
         assert [
             (server.fsm.cluster_version, server.fsm.is_store_enabled) for server in cluster.servers.values()
-        ] == [(3, False)] * 3
+        ] == [(BASELINE, False)] * 3
 
 
 def test_established_cluster_waits_for_a_member_that_is_down():

@@ -81,7 +81,7 @@ def files(directory):
 
 
 @pytest.mark.parametrize("snapshot", [False, True], ids=["log", "snapshot"])
-@pytest.mark.usefixtures("upgraded_cluster")  # Only a Store reads the snapshots of later cluster versions.
+@pytest.mark.usefixtures("oldest_rules")  # Only a Store reads the snapshots of later cluster versions.
 def test_store_does_not_gain_a_state_machine_that_would_lose_its_keys(serve, tmp_path, snapshot):
     run(serve(), PUT, snapshot)
     before = files(tmp_path)

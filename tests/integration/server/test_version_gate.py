@@ -21,7 +21,7 @@ from pyraft import (
 from pyraft.server import Server
 from pyraft.store import SqliteFSM, commands, encode_call
 from pyraft.store._duties.survey import PROBE_TIMEOUT, Features, find_lacking
-from pyraft.store.versions import MAX_VERSION, raise_version
+from pyraft.store.versions import BASELINE, MAX_VERSION, raise_version
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.deployments import Deployment
 from tests.support.gateways import Scenario, followers, report_old_version, scenario
@@ -53,6 +53,7 @@ def test_members_are_listed_by_what_they_lack():
         ["b"],
         ["b", "c"],
         ["d"],
+        [],
     )
     assert find_lacking(Features(), members, may_be_silent=members).advice() == ""
 
@@ -105,6 +106,7 @@ def test_first_call_through_raft_apply_is_applied_at_the_highest_version(code, i
 
 
 @pytest.mark.parametrize("obstacle", ["old member", "member down", "leader declines"])
+@pytest.mark.usefixtures("hidden_sessions")
 def test_first_call_through_raft_apply_runs_if_the_version_does_not_rise(obstacle):
     sim = Deployment(code=InMemory)
     with before_the_first_election(sim) as cluster:
@@ -124,6 +126,7 @@ def test_first_call_through_raft_apply_runs_if_the_version_does_not_rise(obstacl
 
 
 @pytest.mark.parametrize("ttl", [0, 60], ids=["direct", "proposal"])
+@pytest.mark.usefixtures("hidden_sessions")
 def test_commands_that_wait_for_the_version_of_a_new_cluster_keep_their_order(ttl):
     with scenario() as sim:
         gateway, cluster = sim.gateway(), sim.cluster
@@ -140,6 +143,7 @@ def test_commands_that_wait_for_the_version_of_a_new_cluster_keep_their_order(tt
         assert [sim.wait(future) for future in futures] == list(range(1, 41))
 
 
+@pytest.mark.usefixtures("hidden_sessions")
 def test_command_that_arrives_while_the_winner_takes_office_waits_for_the_version(monkeypatch):
     with scenario() as sim:
         gateway = sim.gateway()
@@ -152,6 +156,7 @@ def test_command_that_arrives_while_the_winner_takes_office_waits_for_the_versio
         assert gateway.versions.current == MAX_VERSION
 
 
+@pytest.mark.usefixtures("hidden_sessions")
 def test_waiting_command_fails_if_its_admission_raises(monkeypatch):
     def admit(*_):
         raise ConfigError("the class cannot be loaded")
@@ -166,6 +171,7 @@ def test_waiting_command_fails_if_its_admission_raises(monkeypatch):
 
 
 @pytest.mark.parametrize("has_reported", [True, False])
+@pytest.mark.usefixtures("hidden_sessions")
 def test_new_cluster_has_every_feature_although_its_first_leader_dies_at_once(has_reported):
     sim = Scenario(3, 7, QUICK)
     with before_the_first_election(sim) as cluster:
@@ -184,6 +190,7 @@ def test_new_cluster_has_every_feature_although_its_first_leader_dies_at_once(ha
         assert sim.wait(sim.gateway().apply(GATED)) == 0
 
 
+@pytest.mark.usefixtures("hidden_sessions")
 def test_cluster_that_was_created_with_an_older_member_waits_for_it():
     sim = Scenario(3, 7, QUICK)
     with before_the_first_election(sim) as cluster:
@@ -201,12 +208,12 @@ def test_cluster_that_was_created_with_an_older_member_waits_for_it():
         cluster.run_until(lambda: old.is_serving)
         sim.open_all()
         cluster.run(3)
-        assert versions(sim) == {1}  # The rollback period applies.
+        assert versions(sim) == {BASELINE}  # The rollback period applies.
 
 
 def test_restarted_directory_keeps_the_rollback_period(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("pyraft.store._duties.survey.MAX_VERSION", 1)
+        patch.setattr("pyraft.store._duties.enabling.MAX_VERSION", BASELINE)
         with running(tmp_path, 1) as (server,):
             server.client().put("a", b"1").result()
             address = server.raft.status().address
@@ -214,7 +221,7 @@ def test_restarted_directory_keeps_the_rollback_period(tmp_path, monkeypatch):
     with Server(tmp_path / "n1", id="n1", address=address, clients="127.0.0.1:0", config=config()) as server:
         server.client().put("a", b"2").result()
 
-        assert server.fsm.cluster_version == 1
+        assert server.fsm.cluster_version == BASELINE
 
 
 @pytest.mark.parametrize("code", [ShopV2, CompatibleShopV2])
@@ -270,7 +277,7 @@ def lagging(choose):
         held.clear()
 
 
-@pytest.mark.usefixtures("upgraded_cluster")
+@pytest.mark.usefixtures("oldest_rules")
 def test_follower_that_has_not_caught_up_forwards_a_command_and_admits_no_older_server():
     with lagging(lambda sim: followers(sim)[:1]) as (sim, release):
         behind, old, *_ = followers(sim)
@@ -283,11 +290,11 @@ def test_follower_that_has_not_caught_up_forwards_a_command_and_admits_no_older_
         )
         sim.cluster.run(0.3)
         release()
-        with pytest.raises(ConfigError, match="the cluster version is 3"):
+        with pytest.raises(ConfigError, match=f"the cluster version is {BASELINE}"):
             sim.wait(added)
 
 
-@pytest.mark.usefixtures("upgraded_cluster")
+@pytest.mark.usefixtures("oldest_rules")
 def test_cluster_that_has_not_caught_up_rejects_no_command_for_its_version():
     with lagging(lambda sim: [server for server in sim.cluster.servers.values() if server.is_up]) as (
         sim,

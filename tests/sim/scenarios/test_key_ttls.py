@@ -14,7 +14,9 @@ from pyraft.store.internals import StoreInternals
 from pyraft.testing.service.cluster import ServiceCluster
 from tests.support.simulated import QUICK, follower
 
-pytestmark = pytest.mark.usefixtures("upgraded_cluster")
+pytestmark = pytest.mark.usefixtures(
+    "oldest_rules"
+)  # From version 3, reports in the log would hide lost ages.
 
 TTL = 20.0
 
@@ -109,6 +111,8 @@ def test_key_expires_although_all_members_keep_restarting_at_once(size):
 def test_member_that_missed_the_write_learns_what_is_left(trailing_logs):
     with ServiceCluster(3, 1, replace(QUICK, trailing_logs=trailing_logs)) as cluster:
         behind, leader = follower(cluster), cluster.leader()
+        for _ in range(2):  # The first commands wait for a survey, which the partition would delay.
+            put(cluster, "first")
         cluster.partition([behind], [server for server in cluster.servers.values() if server is not behind])
         started = put(cluster)
         cluster.run(8)

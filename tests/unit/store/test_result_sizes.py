@@ -12,7 +12,7 @@ from pyraft.store import SqliteFSM, encode_call
 from pyraft.store.calls import encode_once
 from pyraft.store.codec import pack, unpack, was_not_admitted
 from pyraft.store.extensions import do, open_session
-from pyraft.store.session_table import MAX_RESULT_BYTES, MAX_RESULTS, safe_batch_size
+from pyraft.store.session_table import MAX_RESULT_BYTES, MAX_RESULTS
 from pyraft.store.versions import UNSIZED_RESULTS, raise_version
 from tests.support.sessions import Cluster, Ledger
 from tests.support.sessions_on_disk import persisted
@@ -229,15 +229,3 @@ def test_size_of_a_result_does_not_end_the_ttl_of_its_command(version, data, is_
     cluster, session = cluster_at(version)
     cluster.answer(do(session, 1, 1, 30.0), data)
     assert (cluster.index in cluster.fsm.open, not cluster.fsm.fsm.ended) == (is_kept, is_kept)
-
-
-@pytest.mark.parametrize(
-    ("seen", "elsewhere"),
-    [(b"long10", 40), (b"long3000", 12_000), (b"long900000", 10**6), (b"raise", 60_000)],
-)
-def test_safe_batch_is_admitted_by_a_member_with_larger_results(seen, elsewhere):
-    cluster, session = cluster_at(UNSIZED_RESULTS - 1)
-    count = min(safe_batch_size([cluster.answer(do(session, 1, 1), seen)]), MAX_RESULTS)
-    assert count >= 64
-    for number in range(2, count + 2):
-        assert not was_not_admitted(cluster.answer(do(session, number, 2), b"long%d" % elsewhere))

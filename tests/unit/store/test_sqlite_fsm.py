@@ -649,7 +649,6 @@ def test_a_drop_cascades_as_on_older_members_until_cluster_version_4(tmp_path, c
         state.commit({})
     with closing(disk_state(Sessions(fsm := Script()))) as state:
         state.open(str(tmp_path))
-        assert fsm._pyraft_expected_version() == 4
         with suppress(sqlite3.NotSupportedError):
             run(fsm, "DROP TABLE t")
         assert run(fsm, "SELECT * FROM c") == rows

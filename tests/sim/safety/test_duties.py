@@ -1,0 +1,216 @@
+"""A state machine follows the same rules however its member starts, and pyraft's requests stay on their own channels."""
+
+from __future__ import annotations
+
+import decimal
+from contextlib import contextmanager
+from decimal import Decimal
+
+import pytest
+
+from pyraft import CommandFailedError, Log, NotDeliveredError, Replicated, Sessions, Store, command
+from pyraft.core.app_rpc import NoListenerError
+from pyraft.server import Gateway
+from pyraft.store import commands, encode_call, extensions, read_answer
+from pyraft.store._duties import enabling
+from pyraft.store._duties.requests import describe_request
+from pyraft.store.versions import BASELINE, INITIAL_VERSION, MAX_VERSION
+from pyraft.testing import SimCluster
+
+HOUR = 4.0
+
+
+class Ledger(Replicated):
+    """The second command gives 0.12 if it starts with the default decimal context, and 0.13 under the oldest rules."""
+
+    def __init__(self):
+        self.amounts = []
+
+    @command
+    def round_up(self) -> None:
+        decimal.getcontext().rounding = decimal.ROUND_HALF_UP
+
+    @command
+    def add_half(self) -> None:
+        self.amounts.append(str((Decimal("0.25") / 2).quantize(Decimal("0.01"))))
+
+
+CALLS = [encode_call(Ledger.round_up), encode_call(Ledger.add_half)]
+
+
+@pytest.fixture
+def short_hour(monkeypatch):
+    monkeypatch.setattr(enabling, "_ROLLBACK_SECONDS", HOUR)
+    monkeypatch.setattr(enabling, "_POLL_SECONDS", 1.0)
+
+
+@contextmanager
+def gateways(servers):
+    opened = [Gateway(server.raft, server.fsm, runtime=server.raft._runtime) for server in servers]
+    try:
+        yield opened
+    finally:
+        for gateway in opened:
+            gateway.close()
+
+
+def store_cluster():
+    return SimCluster(3, 1, fsm=lambda: Sessions(Store()))
+
+
+def versions(cluster):
+    return {server.fsm.cluster_version for server in cluster.servers.values()}
+
+
+def submit(server, data=b"", extension=b""):
+    return read_answer(server.raft.apply_log(Log(data=data, extensions=extension), 10, forward=True).result())
+
+
+def follower(cluster):
+    return next(server for server in cluster.servers.values() if server is not cluster.leader())
+
+
+def amounts(cluster):
+    for server in cluster.servers.values():
+        server.raft.read_index(10).result()
+    return [getattr(server.fsm, "fsm", server.fsm).amounts for server in cluster.servers.values()]
+
+
+@pytest.mark.parametrize("id", ["n1", "n2", "n3"])
+def test_commands_from_before_the_first_election_follow_the_newest_rules(id):
+    with SimCluster(3, 1, fsm=lambda: Sessions(Ledger())) as cluster:
+        for future in [cluster.servers[id].raft.apply(data, 30, forward=True) for data in CALLS]:
+            future.result()
+
+        assert amounts(cluster) == [["0.12"]] * 3
+        assert versions(cluster) == {MAX_VERSION}
+
+
+def test_entries_of_an_own_protocol_keep_their_order_while_the_first_one_waits():
+    with store_cluster() as cluster:
+        raft = cluster.servers["n1"].raft
+        entries = [Log(data=commands.add("a")), Log(extensions=extensions.open_session(60))] * 2
+        futures = [raft.apply_log(entry, 30, forward=True) for entry in entries]
+        for future in futures:
+            future.result()
+
+        assert [future.index for future in futures] == sorted(future.index for future in futures)
+
+
+@pytest.mark.usefixtures("upgraded_cluster", "short_hour")
+def test_without_gateways_the_version_stays_for_the_rollback_period():
+    """The previous release would accept version 7, but never resume a queue item."""
+    with store_cluster() as cluster:
+        submit(cluster.leader(), extension=extensions.open_session(60))
+        submit(cluster.leader(), commands.add("a"), extensions.do())
+        cluster.run(HOUR - 1.5)
+        assert versions(cluster) == {INITIAL_VERSION}
+
+        cluster.run_until(lambda: versions(cluster) != {INITIAL_VERSION})
+        assert max(versions(cluster)) == MAX_VERSION
+
+
+@pytest.mark.usefixtures("upgraded_cluster", "short_hour")
+def test_gateways_take_the_previous_releases_version_at_once():
+    with store_cluster() as cluster, gateways(cluster.servers.values()):
+        cluster.leader()
+        cluster.run(HOUR - 1.5)
+        assert versions(cluster) == {BASELINE}
+
+        cluster.run_until(lambda: versions(cluster) == {MAX_VERSION})
+
+
+@pytest.mark.usefixtures("upgraded_cluster")
+def test_a_followers_command_that_needs_a_version_ends_the_wait():
+    with store_cluster() as cluster:
+        submit(server := follower(cluster), commands.add("a/1"), extensions.do())
+
+        assert submit(server, commands.delete_prefix("a/"), extensions.do()) == 1
+        assert server.fsm.cluster_version == BASELINE
+
+
+def test_a_failed_item_returns_and_no_session_expires_without_a_gateway():
+    with store_cluster() as cluster:
+        leader = cluster.leader()
+        submit(leader, commands.enqueue("jobs", b"mail"), extensions.do())
+        session = submit(leader, extension=extensions.open_session(0.2))
+        for attempt in range(4):
+            ticket = submit(leader, commands.acquire("jobs"), extensions.do(session, 2 * attempt + 1))[0]
+            cluster.run_until(lambda: leader.fsm.store.grants(session))
+            submit(leader, commands.release("jobs", ticket), extensions.do(session, 2 * attempt + 2))
+
+        assert leader.fsm.store.queue_size("jobs").delayed == 1
+        assert leader.fsm.is_open(session)
+
+
+def test_every_command_keeps_its_result_while_a_class_moves_to_sessions():
+    wrap = [lambda fsm: fsm]
+    with SimCluster(3, 1, fsm=lambda: wrap[0](Ledger())) as cluster:
+        cluster.leader()
+        wrap[0] = Sessions
+        for count, server in enumerate(cluster.servers.values(), 1):
+            for writer in cluster.servers.values():
+                for data in CALLS:
+                    writer.raft.apply(data, 30, forward=True).result()
+            cluster.crash(server)
+            cluster.restart(server)
+
+            assert amounts(cluster) == [["0.12"] * 3 * count] * 3
+
+
+def test_a_store_without_sessions_names_the_remedy():
+    (error,) = Store().apply_batch([Log(1, 1, data=commands.delete_prefix("a/"))])
+
+    assert isinstance(error, CommandFailedError)
+    assert (error.kind, "Sessions(Store())" in str(error)) == ("BadCommand", True)
+
+
+@pytest.mark.parametrize("is_handler_first", [False, True])
+def test_the_applications_handler_works_beside_a_gateway(is_handler_first):
+    with store_cluster() as cluster:
+        leader, other, received = cluster.leader(), follower(cluster), []
+
+        def set_handler():
+            leader.raft.answer_with(lambda request: received.append(request) or b"pong")
+
+        if is_handler_first:
+            set_handler()
+        with gateways([leader, other]) as (_, gateway):
+            if not is_handler_first:
+                set_handler()
+            assert gateway.apply(commands.add("a")).result() == 1
+            assert gateway.who(leader.id).result()["role"] == "leader"
+            # Once the previous release is ruled out, even a request that looks like pyraft's is the application's.
+            assert other.raft.ask(leader.id, describe_request()).result() == b"pong"
+        assert other.raft.ask(leader.id, b"ping").result() == b"pong"
+        assert received == [describe_request(), b"ping"]
+
+
+def test_a_member_without_a_gateway_says_that_it_is_running():
+    with store_cluster() as cluster, gateways([cluster.leader()]) as (gateway,):
+        assert isinstance(gateway.who(follower(cluster).id).exception(), NoListenerError)
+
+
+def remove_channels(server):
+    """Make ``server`` reject pyraft's own channels, as the previous release does."""
+    node = server.raft._node
+    own = node.service_channels.duties, node.service_channels.gateway
+    node._receiver_of = lambda request, find=node._receiver_of: (
+        node.app_rpc if request.to.startswith(tuple(channel.prefix for channel in own)) else find(request)
+    )
+
+
+@pytest.mark.usefixtures("upgraded_cluster", "short_hour")
+def test_only_a_gateway_falls_back_to_the_applications_channel():
+    with store_cluster() as cluster:
+        leader, old, received = cluster.leader(), follower(cluster), []
+        remove_channels(old)
+        old.raft.answer_with(lambda request: received.append(request) or b"\x80")
+        cluster.run(HOUR + 2)
+        assert (received, versions(cluster)) == ([], {INITIAL_VERSION})
+
+        with gateways([leader]) as (gateway,):
+            gateway.who(old.id).result()
+            assert describe_request() in received
+            assert old.raft.ask(leader.id, describe_request()).result()
+            assert isinstance(old.raft.ask(leader.id, b"ping").exception(), NotDeliveredError)
