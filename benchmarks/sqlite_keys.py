@@ -19,8 +19,8 @@ from uuid import uuid4
 from pyraft import Log, Sessions, command
 from pyraft.fsm import capture_digest, disk_state
 from pyraft.store import SqliteFSM, encode_call, extensions, pack_answer
-from pyraft.store.calls import encode_once
-from pyraft.store.domain.key_table import RECORD_BYTES
+from pyraft.store._retries.call_keys import RECORD_BYTES
+from pyraft.store.domain.calls import encode_once
 from pyraft.store.sqlite import keys
 from pyraft.store.versions import MAX_VERSION, raise_version
 

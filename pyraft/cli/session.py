@@ -22,9 +22,9 @@ from ..errors import (
     OutcomeUnknownError,
     StateFullError,
 )
-from ..store.codec import pack
+from ..store._encoding.codec import pack
+from ..store._retries.session_ttl import unique_ttl
 from ..store.extensions import LONGEST_TTL
-from ..store.formats.session_ttl import unique_ttl
 from .cluster import ClusterClient, RejectedError
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
 

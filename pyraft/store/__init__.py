@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 
 from ..runtime.lazy import load_module
 from . import commands, extensions
-from .calls import command, encode_call, query
+from ._encoding.codec import pack_answer, pack_refusal, read_answer
+from ._keys.locks_and_queues import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
+from ._keys.store import Store
+from ._sessions.dispatch import answer_query, check_command
+from ._sessions.sessions import Sessions
 from .changes import Changes, Entry, Page, Sizes
-from .codec import pack_answer, pack_refusal, read_answer
-from .dispatch import answer_query, check_command
+from .domain.calls import command, encode_call, query
 from .domain.context import CommandContext, command_context
+from .domain.replicated import Replicated, encode_migration
 from .domain.values import TypeCodec
 from .extensions import session_of
-from .replicated import Replicated, encode_migration
-from .semaphores import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
-from .sessions import Sessions
-from .store import Store
 
 if TYPE_CHECKING:
     from .sqlite.fsm import SqliteFSM

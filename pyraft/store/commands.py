@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 from ..config import MAX_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
-from .codec import pack, unpack
-from .limits import check_limits
+from ._encoding.codec import pack, unpack
+from ._encoding.limits import check_limits
 from .versions import INITIAL_VERSION, KEY_LIFETIMES, KEY_OPTIONS, QUEUE_OPTIONS, QUEUE_RETRIES
 
 VERSION = 1

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from ..errors import ConfigError
 from ..log import Log
-from .codec import pack, unpack
+from ._encoding.codec import pack, unpack
 
 MARK = b"pyraft"
 VERSION = 1

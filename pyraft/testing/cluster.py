@@ -31,7 +31,7 @@ from ..config import Config
 from ..errors import ConfigError, NotAppliedError, TransportError
 from ..log import Log
 from ..runtime.limits import Limits
-from ..store.sessions import Sessions
+from ..store._sessions.sessions import Sessions
 from .checkers.futures import CommandOutcome
 from .checkers.linearizability import check_histories
 from .harness.cluster import _POLL_INTERVAL, BaseCluster, FsmFactory

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 
 from ..fsm import FSM, OnDiskFSM
 from ..log import Log
-from ..store.sessions import Sessions
+from ..store._sessions.sessions import Sessions
 
 
 class CommandRefused(Exception):

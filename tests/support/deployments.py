@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyraft import CommandFailedError, Sessions
 from pyraft.store import encode_call, read_answer
-from pyraft.store.calls import MARK
+from pyraft.store.domain.calls import MARK
 from tests.support.gateways import Scenario
 from tests.support.shop import Shop
 from tests.support.simulated import QUICK

@@ -5,8 +5,8 @@ from contextlib import suppress
 from typing import Any
 
 from pyraft.errors import CommandTooLargeError, ConfigError
-from pyraft.store.calls import Call
-from pyraft.store.codec import pack, unpack_request
+from pyraft.store._encoding.codec import pack, unpack_request
+from pyraft.store.domain.calls import Call
 from pyraft.store.domain.manifest import Term
 from pyraft.store.domain.values import _EXTRA, _PRIVATE, _RESERVED, _UNSET, _tag_of
 

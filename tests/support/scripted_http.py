@@ -6,7 +6,7 @@ import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from pyraft.store.codec import pack, unpack
+from pyraft.store._encoding.codec import pack, unpack
 from tests.support.clusters import WAIT_TIMEOUT
 
 HANG_UP = -1, b""

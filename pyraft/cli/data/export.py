@@ -22,9 +22,10 @@ from urllib.parse import urlencode
 
 from ...errors import CorruptStoreError, RaftError, SnapshotFailedError, UnsupportedProtocolError
 from ...snapshots.backup_file import PIECE_BYTES, read_backup
+from ...store._keys import snapshot as store_snapshot
+from ...store._keys.export_format import encode_line
+from ...store._sessions import snapshot as session_snapshot
 from ...store.changes import Cell
-from ...store.formats import session_snapshot, store_snapshot
-from ...store.formats.key_lines import encode_line
 from ..cluster import ClusterClient, RejectedError, checked_text
 from ..exit_codes import CORRUPT, NOT_APPLIED, SUCCESS, USAGE, ExitError
 from ..output import ProgressLine, print_safely, print_server_warning, printable

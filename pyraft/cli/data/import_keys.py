@@ -33,8 +33,8 @@ from ...futures import RaftFuture
 from ...runtime.text_files import NOT_UTF8, is_text
 from ...snapshots import backup_file
 from ...store import commands
-from ...store.formats.key_lines import parse_line
-from ...store.formats.session_snapshot import PrefixedReader
+from ...store._keys.export_format import parse_line
+from ...store._sessions.snapshot import PrefixedReader
 from ..exit_codes import INTERRUPTED, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
 from ..lock import open_client
 from ..output import ProgressLine, print_json, print_safely, printable

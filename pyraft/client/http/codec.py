@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 
 from ...errors import ConfigError, OutcomeUnknownError, RaftError, TransportError
-from ...store.codec import read_answer, unpack
+from ...store._encoding.codec import read_answer, unpack
 from .transport import Endpoint, HttpResponse
 
 

@@ -12,7 +12,7 @@ from ...errors import (
     RaftError,
     TransportError,
 )
-from ...store.codec import TOO_EARLY
+from ...store._encoding.codec import TOO_EARLY
 from ..context import ClientContext
 from ..http.retry import AttemptTimeout, RetryPolicy, error_text, response_error
 from ..http.transport import Endpoint, HttpRequest, HttpResponse

@@ -16,7 +16,7 @@ from ...runtime import Runtime
 from ...store import Sessions
 from ...store._duties.futures import chain, when_all_done
 from ...store._duties.survey import PROBE_TIMEOUT, Surveyor, supported_features
-from ...store.internals import SessionsInternals
+from ...store._sessions.internals import SessionsInternals
 from ...store.versions import INITIAL_VERSION
 
 

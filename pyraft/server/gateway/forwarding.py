@@ -19,7 +19,7 @@ from ...errors import NotAppliedError, NotDeliveredError, RaftError, TransportEr
 from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...store._duties.requests import VERSION
-from ...store.codec import pack, unpack
+from ...store._encoding.codec import pack, unpack
 from .proposals import NOT_LEADER, UNKNOWN, PendingProposal, ProposalOutcome, classify_error
 
 _MAX_IN_FLIGHT = 4

@@ -26,11 +26,11 @@ from ...runtime import Runtime
 from ...store import Entry, Page, Sessions, Store
 from ...store._duties.requests import describe_request
 from ...store._duties.time_reports import TimeReports
+from ...store._encoding.codec import unpack
+from ...store._keys.table import Cells
+from ...store._retries.session_table import SessionState
+from ...store._sessions.internals import SessionsInternals, StoreInternals, report_ttl_time
 from ...store.changes import with_ttl
-from ...store.codec import unpack
-from ...store.internals import SessionsInternals, StoreInternals, report_ttl_time
-from ...store.session_table import SessionState
-from ...store.table import Cells
 from ...store.versions import KEY_OPTIONS
 
 _RPC_TIMEOUT = 1.0

@@ -12,7 +12,7 @@ from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...store._duties.futures import chain
 from ...store._duties.requests import describe_request
-from ...store.codec import unpack
+from ...store._encoding.codec import unpack
 from .proposals import ChangeMembers, unknown_member_error
 
 _PROBE_TIMEOUT = 2.0

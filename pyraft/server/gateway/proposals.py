@@ -29,7 +29,7 @@ from ...futures import ApplyFuture, RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...store._duties.requests import STORE_DISABLED
-from ...store.codec import pack, pack_answer, pack_refusal, read_answer
+from ...store._encoding.codec import pack, pack_answer, pack_refusal, read_answer
 
 MAX_RESPONSE_BYTES = 15 << 20
 """Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""

@@ -15,9 +15,9 @@ from weakref import WeakValueDictionary
 
 from ...errors import CommandFailedError
 from ...store import Store, pack_answer
-from ...store.codec import pack
-from ...store.internals import StoreInternals
-from ...store.table import Cells, sorted_in_pieces
+from ...store._encoding.codec import pack
+from ...store._keys.table import Cells, sorted_in_pieces
+from ...store._sessions.internals import StoreInternals
 from ..gateway.gateway import Gateway
 from ..gateway.sessions import VERSION
 

@@ -31,8 +31,8 @@ from ...raft import RaftInternals
 from ...store import Entry, Sessions, commands, extensions
 from ...store._duties.requests import VERSION
 from ...store._duties.survey import summarize_versions
-from ...store.codec import command_error, pack
-from ...store.dispatch import check_request
+from ...store._encoding.codec import command_error, pack
+from ...store._sessions.dispatch import check_request
 from ..gateway.gateway import Gateway
 from ..gateway.health import DOWN, assess, changed_replays, migration_warnings, sqlite_warnings
 from ..gateway.sessions import MIN_TTL

@@ -18,9 +18,9 @@ from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...runtime.logs import GuardedLogger
 from .. import Sessions
-from ..codec import read_answer
+from .._encoding.codec import read_answer
+from .._sessions.internals import reset_clock
 from ..domain.machine import is_machine
-from ..internals import reset_clock
 from ..versions import CLOCK_RESETS
 from .futures import chain
 from .requests import describe_request

@@ -26,8 +26,8 @@ from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...status import RaftState
 from .. import Sessions
-from ..codec import read_answer
-from ..dispatch import is_disabled_call
+from .._encoding.codec import read_answer
+from .._sessions.dispatch import is_disabled_call
 from .requirements import CommandRequirements
 
 _LEADERLESS_SECONDS = 30.0  # As long as a forwarded command waits for a leader.

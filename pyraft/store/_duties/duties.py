@@ -14,8 +14,8 @@ from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Task
 from ...runtime.logs import GuardedLogger
-from ..codec import pack, unpack
-from ..sessions import Sessions
+from .._encoding.codec import pack, unpack
+from .._sessions.sessions import Sessions
 from .direct_calls import DirectCalls
 from .enabling import ClusterVersions
 from .futures import chain

@@ -30,10 +30,10 @@ from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...runtime.logs import GuardedLogger
 from .. import Sessions, extensions
-from ..calls import pack_migration
-from ..dispatch import class_versions, required_version, rules_in_use
+from .._sessions.dispatch import class_versions, required_version, rules_in_use
+from .._sessions.internals import SessionsInternals
+from ..domain.calls import pack_migration
 from ..domain.machine import is_machine
-from ..internals import SessionsInternals
 from ..versions import BASELINE, INITIAL_VERSION, MAX_VERSION, SQLITE_CALLS, raise_version
 from .clock import ClockRepair
 from .futures import chain

@@ -20,12 +20,13 @@ from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from .. import Sessions
-from ..calls import MIGRATE, ONCE_TERM, Call
-from ..codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
-from ..dispatch import call_in, class_versions
+from .._encoding.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
+from .._retries.call_keys import NO_KEYS
+from .._sessions.dispatch import call_in, class_versions
+from .._sessions.internals import SessionsInternals, set_manifests
+from ..domain.calls import MIGRATE, ONCE_TERM, Call
 from ..domain.edits import pinned
 from ..domain.fit import ATTRIBUTE, inherited_terms
-from ..domain.key_table import NO_KEYS
 from ..domain.machine import is_machine, manifest_of
 from ..domain.manifest import (
     Manifest,
@@ -37,7 +38,6 @@ from ..domain.manifest import (
     used_terms,
 )
 from ..domain.manifest_checks import describe_code, unusable_terms
-from ..internals import SessionsInternals, set_manifests
 from ..versions import MANIFESTS
 from .futures import chain
 from .requests import describe_request

@@ -20,9 +20,9 @@ from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...runtime.logs import GuardedLogger
 from .. import Sessions, extensions
-from ..calls import pack_migration
-from ..codec import pack, unpack
-from ..dispatch import class_versions, try_migration
+from .._encoding.codec import pack, unpack
+from .._sessions.dispatch import class_versions, try_migration
+from ..domain.calls import pack_migration
 from .futures import chain, when_all_done
 from .requests import VERSION
 from .survey import PROBE_TIMEOUT, Survey

@@ -21,9 +21,15 @@ from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from .. import Sessions, Store, commands
-from ..internals import DelayState, SessionsInternals, StoreCursor, StoreInternals, report_delay_time
-from ..semaphores import FIRST_DELAYED_ATTEMPT, DelayClock
-from ..table import sorted_in_pieces
+from .._keys.locks_and_queues import FIRST_DELAYED_ATTEMPT, DelayClock
+from .._keys.table import sorted_in_pieces
+from .._sessions.internals import (
+    DelayState,
+    SessionsInternals,
+    StoreCursor,
+    StoreInternals,
+    report_delay_time,
+)
 from .time_reports import TimeReports
 
 _FIRST_DELAY, _MAX_DELAY = 0.5, 30.0

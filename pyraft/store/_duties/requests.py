@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..codec import pack
+from .._encoding.codec import pack
 
 VERSION = 1
 STORE_DISABLED = "the cluster runs a custom state machine without keys, locks or queues"

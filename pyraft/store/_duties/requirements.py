@@ -13,9 +13,9 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...runtime.logs import GuardedLogger
 from .. import Sessions, pack_refusal
-from ..codec import TOO_EARLY
+from .._encoding.codec import TOO_EARLY
+from .._sessions.dispatch import call_in, harmless_form, is_store, required_class_version, required_version
 from ..commands import required_version as required_store_version
-from ..dispatch import call_in, harmless_form, is_store, required_class_version, required_version
 from ..domain.machine import is_machine
 from ..versions import BASELINE, INITIAL_VERSION
 from .enabling import RETRY_SECONDS, ClusterVersions

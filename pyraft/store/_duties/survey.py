@@ -16,8 +16,8 @@ from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from .. import Sessions
-from ..codec import unpack
-from ..dispatch import class_versions, is_store, oldest_class_version, store_of
+from .._encoding.codec import unpack
+from .._sessions.dispatch import class_versions, is_store, oldest_class_version, store_of
 from ..versions import INITIAL_VERSION, MAX_VERSION
 from .futures import chain, when_all_done
 from .requests import describe_request

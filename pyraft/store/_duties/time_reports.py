@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ...raft import Raft, RaftInternals
+from .._sessions.internals import SessionsInternals
 from ..commands import MAX_DELAY
-from ..internals import SessionsInternals
 
 _MIN_REPORT_INTERVAL, _MAX_REPORT_INTERVAL = 1.0, 10.0
 """Seconds between two reports. A new leader reports more often, because it may not last either."""

@@ -10,9 +10,9 @@ from ...futures import RaftFuture
 from ...raft import Raft
 from ...runtime import Runtime
 from .. import Sessions
-from ..calls import ONCE_TERM
-from ..dispatch import class_versions, is_store
-from ..internals import SessionsInternals
+from .._sessions.dispatch import class_versions, is_store
+from .._sessions.internals import SessionsInternals
+from ..domain.calls import ONCE_TERM
 from .enabling import ClusterVersions, check_caught_up
 from .futures import chain
 from .requests import describe_request

@@ -17,8 +17,8 @@ from hashlib import sha256
 from itertools import groupby
 from typing import Any
 
-from ..codec import pack
-from ..sqlite.statements import tokens
+from .._encoding.codec import pack
+from .._encoding.sql_text import tokens
 from .local_names import with_numbered_locals
 from .values import TypeTable
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from collections import defaultdict
 
-from .statements import alteration_of, quote, verb_of
+from .._encoding.sql_text import alteration_of, quote, verb_of
 
 _KEYS = """
     SELECT t.name, k.id, k."table", k."from", k."to" FROM sqlite_master t, pragma_foreign_key_list(t.name) k

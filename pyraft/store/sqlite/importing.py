@@ -20,14 +20,14 @@ from typing import Any, BinaryIO, NoReturn
 from ...errors import SnapshotFailedError, StoreFullError, UnsupportedProtocolError
 from ...fsm import FSM, POSITION_KEY
 from ...snapshots.backup_file import can_rewind
+from .._encoding.sql_text import quote
+from .._sessions.sessions import Sessions
 from ..domain.machine import all_versions
-from ..sessions import Sessions
 from .bookkeeping import record_version, recorded_version
 from .database import CHUNK_BYTES
 from .fsm import _MAGIC, SqliteFSM
 from .keys import has_keys
 from .reader import read_only_uri
-from .statements import quote
 from .writer import METADATA
 
 _HEADER_BYTES = 100

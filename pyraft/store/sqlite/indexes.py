@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 
-from .statements import quote
+from .._encoding.sql_text import quote
 
 _EXPRESSION = -2
 """The column number that ``PRAGMA index_xinfo`` reports for an expression."""

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from inspect import getattr_static
 from typing import Any
 
+from .._encoding.sql_text import quote
 from ..domain.class_body import changed_through_class
 from ..domain.mutability import is_modified, is_sequence_source
 from ..domain.writes import changes_container
-from .statements import quote
 
 REMEDY = "keep it in a table that the schema or a migration creates"
 

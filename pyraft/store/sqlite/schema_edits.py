@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from functools import lru_cache
 
+from .._encoding.sql_text import _unquote, tokens
 from ..domain.fit import ADD_VERSION, Difference, Severity
-from .statements import _unquote, tokens
 
 _Clause = tuple[str, str]
 """The name of a table and one of its columns or constraints, or that of another object and its definition."""

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 from ...core.apply.disk_fsm import _POSITION
 from ...fsm import FSM, POSITION_KEY, OnDiskFSM, capture_digest, disk_state, has_digest
-from ...store.sessions import Sessions
+from ...store._sessions.sessions import Sessions
 from ..checkers.invariants import InvariantChecker
 from ..conformance.common import captured_bytes
 from ..sim.runtime import SimRuntime

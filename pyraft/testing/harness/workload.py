@@ -19,7 +19,7 @@ from ...errors import NotLeaderError, RaftError, SessionEndedError
 from ...futures import ApplyFuture
 from ...log import Log
 from ...raft import Raft
-from ...store.codec import read_answer
+from ...store._encoding.codec import read_answer
 from ...store.extensions import do, open_session
 from ..checkers.futures import CommandOutcome, leader_term
 from ..checkers.linearizability import Operation

@@ -8,7 +8,7 @@ from itertools import takewhile
 from typing import Any
 
 from ...fsm import FSM, disk_state
-from ...store.dispatch import _unwrap
+from ...store._sessions.dispatch import _unwrap
 from ...store.domain.machine import holder_of, is_machine
 from ..check_fsm import _describe_difference
 from ..conformance.common import _attributes, describe, short

@@ -16,10 +16,10 @@ from ...core.apply.outcomes import RESULTS, VALUES, scheme_of
 from ...errors import CommandFailedError, ConfigError
 from ...fsm import FSM, capabilities_of, digest_schema, disk_state
 from ...log import Log
-from ...store.calls import decode_call, is_typed
-from ...store.dispatch import _unwrap, class_versions
+from ...store._sessions.dispatch import _unwrap, class_versions
+from ...store._sessions.sessions import Sessions, _comparable_result, _is_success
+from ...store.domain.calls import decode_call, is_typed
 from ...store.domain.machine import is_remote
-from ...store.sessions import Sessions, _comparable_result, _is_success
 from ..conformance.common import _ContractViolation, short
 from ..conformance.fsm import (
     _apply,

@@ -13,7 +13,7 @@ from ...futures import RaftFuture
 from ...raft import Raft
 from ...server.gateway.gateway import Gateway
 from ...store import Sessions
-from ...store.calls import typed_version
+from ...store.domain.calls import typed_version
 from ...store.domain.machine import holder_of
 from ...store.versions import MAX_VERSION
 from ..liveness.final import FinalChecks

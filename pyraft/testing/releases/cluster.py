@@ -9,7 +9,7 @@ from typing import Any
 
 from ...errors import FSMFailedError, NotAppliedError, RaftError, RaftShutdownError
 from ...store import Sessions, encode_call
-from ...store.dispatch import class_versions
+from ...store._sessions.dispatch import class_versions
 from ..liveness.final import FinalChecks
 from ..service.actors import Actor
 from ..service.cluster import ServiceCluster

@@ -10,8 +10,8 @@ from ...errors import CommandFailedError, ConfigError, NotAppliedError
 from ...fsm import FSM
 from ...log import Log, LogType
 from ...store import Sessions
-from ...store.calls import MIGRATE, MIGRATION_PENDING, Call, decode_call
-from ...store.dispatch import class_versions
+from ...store._sessions.dispatch import class_versions
+from ...store.domain.calls import MIGRATE, MIGRATION_PENDING, Call, decode_call
 from ..checkers.by_index import ByIndex
 from ..harness.cluster import BaseCluster
 from ..harness.on_disk import restored_copy

@@ -8,7 +8,7 @@ from random import Random
 from typing import NamedTuple
 
 from ...errors import CommandFailedError, NotAppliedError, RaftShutdownError
-from ...store.codec import TOO_EARLY, TOO_LATE
+from ...store._encoding.codec import TOO_EARLY, TOO_LATE
 from ..service.actors import EXPECTED_ERRORS
 from ..service.history import Write
 from ..sim.violation import Violation

@@ -13,9 +13,9 @@ from heapq import heappop
 from typing import Any
 
 from ...store import Sessions, Store
-from ...store.semaphores import Semaphore, SemaphoreTable
-from ...store.session_table import SessionTable
-from ...store.table import Cells, KeyTable
+from ...store._keys.locks_and_queues import Semaphore, SemaphoreTable
+from ...store._keys.table import Cells, KeyTable
+from ...store._retries.session_table import SessionTable
 from ..conformance.common import _attributes, short
 
 _LOCAL: dict[type, set[str]] = {

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from ...log import Log
 from ...store import Store
+from ...store._keys.locks_and_queues import NO_ERROR, SESSION_ENDED
 from ...store.changes import OVERHEAD
-from ...store.semaphores import NO_ERROR, SESSION_ENDED
 from .history import JOBS
 
 

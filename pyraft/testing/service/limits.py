@@ -6,8 +6,8 @@ from random import Random
 
 from ...log import Log
 from ...store import extensions
-from ...store.session_table import DEFAULT_MAX_SESSIONS
-from ...store.store import DEFAULT_MAX_BYTES
+from ...store._keys.store import DEFAULT_MAX_BYTES
+from ...store._retries.session_table import DEFAULT_MAX_SESSIONS
 from ..cluster import Fault, SimCluster
 
 _TIMEOUT = 1.0  # virtual seconds

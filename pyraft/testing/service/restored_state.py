@@ -15,9 +15,9 @@ from typing import Any
 
 from ...log import Log, LogType
 from ...store import Sessions, Store, commands, extensions
-from ...store.session_table import MAX_RESULT_BYTES
-from ...store.store import DEFAULT_MAX_BYTES
-from ...store.table import _CHUNK_KEYS
+from ...store._keys.store import DEFAULT_MAX_BYTES
+from ...store._keys.table import _CHUNK_KEYS
+from ...store._retries.session_table import MAX_RESULT_BYTES
 from ...store.versions import MAX_VERSION, raise_version
 from ..conformance.common import captured_bytes, describe, short
 from ..harness.cluster import BaseCluster

@@ -15,7 +15,7 @@ from ...client.http.transport import Endpoint, HttpRequest, HttpResponse, Reques
 from ...errors import NotDeliveredError, TransportError
 from ...messages import AskRequest, Request, Response
 from ...server.gateway.session_expiry import SessionExpiry
-from ...store.codec import unpack
+from ...store._encoding.codec import unpack
 from ..checkers.futures import ApiCallKind
 from ..cluster import Fault, SimCluster, SimServer
 from ..faults.targeted import leads

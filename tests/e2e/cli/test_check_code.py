@@ -12,7 +12,7 @@ import pytest
 from pyraft import FSM, Raft, Replicated, command
 from pyraft.server import Server
 from pyraft.store import SqliteFSM
-from pyraft.store.calls import encode_call
+from pyraft.store.domain.calls import encode_call
 from pyraft.store.domain.machine import manifest_of
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.edits import with_same_effect

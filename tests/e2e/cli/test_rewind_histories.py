@@ -13,7 +13,7 @@ from pyraft.logstore.offline import StoppedStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.snapshots.backup_file import check_backup, read_backup
 from pyraft.store import SqliteFSM, extensions
-from pyraft.store.calls import encode_call
+from pyraft.store.domain.calls import encode_call
 from pyraft.store.domain.machine import class_version, holder_of
 from pyraft.store.versions import LIMIT_NAME, MAX_VERSION
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, config

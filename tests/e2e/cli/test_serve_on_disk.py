@@ -12,7 +12,7 @@ from pyraft import Client
 from pyraft.cli import main
 from pyraft.server.gateway.sessions import pack_request
 from pyraft.store import read_answer
-from pyraft.store.codec import unpack
+from pyraft.store._encoding.codec import unpack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.orders import Orders

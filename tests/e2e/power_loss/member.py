@@ -128,7 +128,7 @@ class Sqlite(KeyValue):
     def __init__(self, stack: ExitStack, path: Path, **options) -> None:
         if HAS_KEYS:
             stack.enter_context(patch("pyraft.store.sqlite.keys.MAX_KEYS", MAX_KEYS))
-            stack.enter_context(patch("pyraft.store.domain.key_table.MAX_TOTAL_BYTES", MAX_TOTAL_BYTES))
+            stack.enter_context(patch("pyraft.store._retries.call_keys.MAX_TOTAL_BYTES", MAX_TOTAL_BYTES))
         super().__init__(stack, path, fsm=TableFSM(), store=True, **options)
 
     def submit(self, number: int):

@@ -14,7 +14,7 @@ from pyraft import (
     OutcomeUnknownError,
     ReadTimeoutError,
 )
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses

@@ -14,7 +14,7 @@ from pyraft.client.http import events
 from pyraft.client.http.endpoints import EndpointPool
 from pyraft.client.http.retry import RetryBackoff
 from pyraft.client.http.transport import Endpoint
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.scripted_http import Mock, commands_sent, opened

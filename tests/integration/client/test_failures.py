@@ -12,7 +12,7 @@ from pyraft import (
     SessionEndedError,
     StateFullError,
 )
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.scripted_http import Mock, commands_sent, opened
 from tests.support.serve_processes import servers  # noqa: F401  (a fixture)

@@ -8,8 +8,8 @@ import pytest
 
 from pyraft import Client, KeyReusedError, Log, Replicated, Sessions, command
 from pyraft.server import Server
-from pyraft.store.calls import decode_call, encode_once, encode_once_forms, pack_typed
-from pyraft.store.domain.key_table import REPEAT, REUSED, KnownKey
+from pyraft.store._retries.call_keys import REPEAT, REUSED, KnownKey
+from pyraft.store.domain.calls import decode_call, encode_once, encode_once_forms, pack_typed
 from pyraft.store.versions import COMPARED_IDS, raise_version
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_addresses

@@ -18,7 +18,7 @@ from pyraft.cli.main import main
 from pyraft.client.http import transport
 from pyraft.client.http.codec import decode_listing
 from pyraft.server.http import listings, protocol
-from pyraft.store.codec import pack, unpack
+from pyraft.store._encoding.codec import pack, unpack
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import Proxy

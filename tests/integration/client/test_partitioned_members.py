@@ -11,7 +11,7 @@ import pytest
 from pyraft import Client
 from pyraft.server import Server
 from pyraft.server.http import watch as watching
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import agreed_leader, running, send_http
 from tests.support.ports import free_ports

@@ -9,7 +9,7 @@ import pytest
 
 from pyraft import Client, ConfigError, NotAppliedError, ReadTimeoutError
 from pyraft.server import AccessList
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports

@@ -39,7 +39,7 @@ def patient_probes(monkeypatch):
 @pytest.fixture
 def hidden_sessions(monkeypatch):
     """Start each member's duties only with its gateway, as if a wrapper hid ``Sessions``. Until then, it is silent."""
-    monkeypatch.setattr("pyraft.store.sessions.create_duties", lambda sessions, raft: None)
+    monkeypatch.setattr("pyraft.store._sessions.sessions.create_duties", lambda sessions, raft: None)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from pyraft.messages import AppendEntriesRequest, AskRequest, RpcHeader
 from pyraft.server import AccessList, Server, reload
 from pyraft.server.trust import MemberPortFilter
 from pyraft.store._duties.requests import VERSION
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import tls as certificates
 from pyraft.transport._grpc.codec import INSTALL_SNAPSHOT, METHODS, PIPELINE

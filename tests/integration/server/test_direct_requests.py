@@ -16,7 +16,7 @@ from pyraft.futures import RaftFuture
 from pyraft.server import AccessList
 from pyraft.server.http import direct, messages, protocol
 from pyraft.server.http.direct import DirectCycle
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.authorities import Authority
 from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http

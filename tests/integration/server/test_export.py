@@ -17,8 +17,8 @@ from pyraft.cli.main import main
 from pyraft.server import Server
 from pyraft.server.http.resources import export
 from pyraft.store import commands
-from pyraft.store.internals import StoreInternals
-from pyraft.store.table import Cells
+from pyraft.store._keys.table import Cells
+from pyraft.store._sessions.internals import StoreInternals
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import proxy

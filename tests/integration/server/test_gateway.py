@@ -11,7 +11,7 @@ from pyraft import NotAppliedError
 from pyraft.server import Gateway
 from pyraft.server.gateway.proposals import OK, UNKNOWN, ProposalOutcome, pack_outcomes
 from pyraft.store import Sessions, Store, commands
-from pyraft.store.codec import unpack
+from pyraft.store._encoding.codec import unpack
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
 from pyraft.testing.sim.runtime import SimSignal

@@ -13,8 +13,8 @@ from pyraft.server.http import protocol
 from pyraft.server.http import watch as watching
 from pyraft.server.http.watch import Cursor, decode_cursor, encode_cursor
 from pyraft.store import commands
-from pyraft.store.codec import unpack
-from pyraft.store.table import Cells
+from pyraft.store._encoding.codec import unpack
+from pyraft.store._keys.table import Cells
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import any_follower, running, send_http
 

@@ -28,10 +28,10 @@ from pyraft.raft import RaftInternals
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
 from pyraft.store._duties.migrations import Migrations
-from pyraft.store.dispatch import call_in, class_versions, differences
+from pyraft.store._sessions.dispatch import call_in, class_versions, differences
 from pyraft.store.domain import fit
 from pyraft.store.domain.machine import manifest_of
-from pyraft.store.replicated import UpdateNeededError
+from pyraft.store.domain.replicated import UpdateNeededError
 from tests.support.deployments import Deployment
 from tests.support.edits import with_same_effect
 from tests.support.gateways import followers

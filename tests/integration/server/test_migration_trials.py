@@ -8,7 +8,7 @@ from pyraft import CommandFailedError, ConfigError, Replicated, command, query
 from pyraft.cli.main import main
 from pyraft.store import SqliteFSM, commands, encode_call, read_answer
 from pyraft.store._duties import migrations
-from pyraft.store.dispatch import class_versions
+from pyraft.store._sessions.dispatch import class_versions
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.deployments import Deployment
 from tests.support.gateways import followers

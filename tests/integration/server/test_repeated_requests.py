@@ -5,7 +5,7 @@ import pytest
 from pyraft.core.services import NodeServices
 from pyraft.messages import AskRequest
 from pyraft.server import Server
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import any_follower, running, send_http
 from tests.support.ports import free_addresses

@@ -14,7 +14,7 @@ from pyraft import FSM, Replicated, command, query
 from pyraft.server import AccessList
 from pyraft.server.http.messages import MemoryBudget
 from pyraft.store import commands, encode_call, extensions, read_answer
-from pyraft.store.codec import pack, unpack
+from pyraft.store._encoding.codec import pack, unpack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import agreed_leader, any_follower, running, send_http
 

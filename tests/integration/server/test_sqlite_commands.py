@@ -27,8 +27,8 @@ from pyraft import (
 from pyraft.fsm import capabilities_of
 from pyraft.server import Server
 from pyraft.store import Sessions, SqliteFSM, encode_call, encode_migration, extensions, read_answer
-from pyraft.store.calls import pack_migration
-from pyraft.store.dispatch import check_command, class_versions, rejected_form, try_migration
+from pyraft.store._sessions.dispatch import check_command, class_versions, rejected_form, try_migration
+from pyraft.store.domain.calls import pack_migration
 from pyraft.store.versions import raise_version
 from pyraft.testing import check_fsm, local_cluster
 from pyraft.testing.conformance.common import captured_bytes

@@ -12,7 +12,7 @@ from pyraft import Client, query
 from pyraft.server import Server
 from pyraft.server.http import reads
 from pyraft.store import SqliteFSM, encode_call
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses
 

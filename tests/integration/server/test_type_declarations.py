@@ -16,7 +16,7 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, Log, Replicated, command, query
 from pyraft.server import Server
 from pyraft.store import encode_call
-from pyraft.store.replicated import UpdateNeededError
+from pyraft.store.domain.replicated import UpdateNeededError
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_ports
 

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import ConfigError, Log, Replicated, Sessions, command
 from pyraft.store import encode_call
-from pyraft.store.calls import ONCE_TERM, encode_once
+from pyraft.store.domain.calls import ONCE_TERM, encode_once
 from pyraft.testing.faults.restore import restore
 from tests.support.gateways import followers, scenario
 from tests.support.sessions_on_disk import persisted

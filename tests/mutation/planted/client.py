@@ -80,7 +80,7 @@ RECREATED_CLUSTERS = Suite(
     (
         (
             "session-matched-by-id-only",
-            "store/sessions.py",
+            "store/_sessions/sessions.py",
             " and ttl in (0, state.ttl)",
             "",
         ),

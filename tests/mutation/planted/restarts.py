@@ -79,13 +79,13 @@ REPLACEMENTS = Suite(
     (
         (
             "replaced-partial-forgets-sessions",
-            "store/formats/session_metadata.py",
+            "store/_sessions/metadata.py",
             "        self._touched = dict.fromkeys(self.open)\n",
             "",
         ),
         (
             "replaced-partial-keeps-journal",
-            "store/sessions.py",
+            "store/_sessions/sessions.py",
             "            self._table.mark_uncommitted()\n            self._journal = self._new_journal()\n",
             "            self._table.mark_uncommitted()\n",
         ),
@@ -97,7 +97,7 @@ REPLACEMENTS = Suite(
         ),
         (
             "replaced-manifests-not-rewritten",
-            "store/sessions.py",
+            "store/_sessions/sessions.py",
             "        has_other_version |= table.manifests != manifests\n",
             "",
         ),

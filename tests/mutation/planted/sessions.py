@@ -59,49 +59,49 @@ SESSIONS_AND_GRANTS = Suite(
     (
         (
             "session-id-reused",
-            "store/sessions.py",
+            "store/_sessions/sessions.py",
             "return self._open(log.index, ttl)",
             "return self._open(len(self._table.open) + 1, ttl)",
         ),
         (
             "session-limit-not-applied",
-            "store/sessions.py",
+            "store/_sessions/sessions.py",
             "            self._table.max_sessions = value\n",
             "",
         ),
         (
             "lock-slot-mismatch-accepted",
-            "store/store.py",
+            "store/_keys/store.py",
             "        if existing_slots is not None and existing_slots != slots:",
             "        if False:",
         ),
         (
             "last-item-granted-first",
-            "store/semaphores.py",
+            "store/_keys/locks_and_queues.py",
             "heappop(self.free)",
             "self.free.pop()",
         ),
         (
             "requeued-item-loses-position",
-            "store/semaphores.py",
+            "store/_keys/locks_and_queues.py",
             "item = grant.item.position,",
             "item = ticket,",
         ),
         (
             "acked-item-requeued",
-            "store/semaphores.py",
+            "store/_keys/locks_and_queues.py",
             "        elif is_acked and not self.slots:",
             "        elif False:",
         ),
         (
             "canceled-waiter-stays-queued",
-            "store/semaphores.py",
+            "store/_keys/locks_and_queues.py",
             "            del self.waiters[ticket]",
             "            pass",
         ),
         (
             "ended-ticket-releases-other-grant",
-            "store/semaphores.py",
+            "store/_keys/locks_and_queues.py",
             "        if (name, ticket) not in self._tickets_by_session.get(session, ()):\n"
             "            return False\n",
             "        if (name, ticket) not in self._tickets_by_session.get(session, ()):\n"

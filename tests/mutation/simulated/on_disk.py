@@ -7,7 +7,7 @@ from .mutant import Mutant
 MUTANTS = (
     Mutant(
         name="session-command-not-committed",
-        file="store/formats/session_metadata.py",
+        file="store/_sessions/metadata.py",
         before="        self._touch(do.session)\n",
         after="",
         source="a retry after a restart is applied again unless the session is committed with the state",
@@ -15,7 +15,7 @@ MUTANTS = (
     ),
     Mutant(
         name="sessions-not-loaded-at-open",
-        file="store/sessions.py",
+        file="store/_sessions/sessions.py",
         before="StoredSessionTable.load(metadata)",
         after="StoredSessionTable()",
         source="a start replays nothing that the state contains, so only the metadata has the sessions",

@@ -7,7 +7,7 @@ from .mutant import Edit, Mutant
 MUTANTS = (
     Mutant(
         name="release-read-sees-unmigrated-object",
-        file="store/replicated.py",
+        file="store/domain/replicated.py",
         before="            _forward_reads(cls)\n",
         after="            pass\n",
         source="until the migration, the object of the new class has only the values from __init__",
@@ -15,18 +15,18 @@ MUTANTS = (
     ),
     Mutant(
         name="release-hook-runs-on-unmigrated-object",
-        file="store/sessions.py",
+        file="store/_sessions/sessions.py",
         before='find_hook(self.fsm, "session_ended")',
         after='getattr(self.fsm, "session_ended", None)',
         source="until the migration, a hook must change the object that holds the state",
         also=(
             Edit(
-                "store/replicated.py",
+                "store/domain/replicated.py",
                 "        elif name in _OVERRIDABLE and getattr(type(self), name) is not getattr(Replicated, name):\n",
                 '        elif name == "session_ended":\n',
             ),
             Edit(
-                "store/replicated.py",
+                "store/domain/replicated.py",
                 "if name not in _OWN_NAMES:",
                 'if name not in {*_OWN_NAMES, "session_ended"}:',
             ),
@@ -43,7 +43,7 @@ MUTANTS = (
     ),
     Mutant(
         name="release-added-field-is-compared",
-        file="store/formats/outcomes.py",
+        file="store/_encoding/outcomes.py",
         before="return types.comparable(answer)",
         after="return comparable_answer(answer)",
         source="a field at its default is no divergence from a member whose code lacks the field",
@@ -83,7 +83,7 @@ MUTANTS = (
     ),
     Mutant(
         name="release-renamed-attribute-hides-data",
-        file="store/sessions.py",
+        file="store/_sessions/sessions.py",
         before="check_data_is_visible(self.fsm)",
         after="pass",
         source="the snapshot of a clean stop has the data under the old name",

@@ -7,7 +7,7 @@ from .mutant import Mutant
 MUTANTS = (
     Mutant(
         name="restore-keeps-sessions-and-waiters",
-        file="store/sessions.py",
+        file="store/_sessions/sessions.py",
         before="""        clients = {id: session.ttl for id, session in table.open.items() if session.next}
 """,
         after="""        if store is not None:
@@ -24,7 +24,7 @@ MUTANTS = (
     ),
     Mutant(
         name="restore-forgets-later-grants",
-        file="store/sessions.py",
+        file="store/_sessions/sessions.py",
         before="replaced = [] if store is None else store._capture_semaphores()",
         after="replaced = []",
         source="an earlier defect: a lock acquired after the backup was granted again while it was still held",
@@ -32,7 +32,7 @@ MUTANTS = (
     ),
     Mutant(
         name="restore-adopts-backup-unchanged",
-        file="store/sessions.py",
+        file="store/_sessions/sessions.py",
         before="""        clients = {id: session.ttl for id, session in table.open.items() if session.next}
 """,
         after="""        return has_other_version

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from pyraft.errors import StateFullError
-from pyraft.store.session_table import SessionTable
-from pyraft.store.table import KeyTable
+from pyraft.store._keys.table import KeyTable
+from pyraft.store._retries.session_table import SessionTable
 from pyraft.testing import Violation
 from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.service.limits import TightLimits

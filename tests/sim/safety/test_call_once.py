@@ -19,9 +19,9 @@ import pytest
 
 from pyraft import Config, KeyReusedError, Replicated, command, command_context
 from pyraft.store import Sessions, SqliteFSM
-from pyraft.store.codec import unpack
-from pyraft.store.dispatch import class_versions
-from pyraft.store.domain import key_table
+from pyraft.store._encoding.codec import unpack
+from pyraft.store._retries import call_keys as key_table
+from pyraft.store._sessions.dispatch import class_versions
 from pyraft.store.domain.machine import holder_of
 from pyraft.store.sqlite import keys
 from pyraft.testing.checkers.futures import ApiCallKind

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import Config
 from pyraft.client.recipes import listing
-from pyraft.store.codec import pack, unpack
+from pyraft.store._encoding.codec import pack, unpack
 from pyraft.testing import Violation
 from pyraft.testing.harness.thresholds import lowered
 from pyraft.testing.service.actors import KeyUser, Reader

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.messages import AskRequest
 from pyraft.store import commands
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from tests.support.gateways import followers, scenario
 from tests.support.write_scripts import WriteScript, forwards
 

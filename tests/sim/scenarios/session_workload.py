@@ -4,7 +4,7 @@ import random
 from collections import deque
 
 from pyraft import Log, NotLeaderError, RaftError
-from pyraft.store.codec import read_answer
+from pyraft.store._encoding.codec import read_answer
 from pyraft.store.extensions import do, open_session
 
 

@@ -10,7 +10,7 @@ import pytest
 from pyraft import Config, Configuration
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import commands
-from pyraft.store.internals import StoreInternals
+from pyraft.store._sessions.internals import StoreInternals
 from pyraft.testing.service.cluster import ServiceCluster
 from tests.support.simulated import QUICK, follower
 

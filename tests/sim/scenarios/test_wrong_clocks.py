@@ -8,7 +8,7 @@ import pytest
 from pyraft import Config, Log, Replicated, command, command_context
 from pyraft.server.gateway.gateway import Gateway
 from pyraft.store import Sessions, SqliteFSM, encode_call
-from pyraft.store.internals import reset_clock
+from pyraft.store._sessions.internals import reset_clock
 from pyraft.store.versions import CLOCK_RESETS, raise_version
 from pyraft.testing import SimCluster
 

@@ -19,7 +19,7 @@ from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.store import Sessions, Store, commands
-from pyraft.store.codec import pack_answer, pack_refusal
+from pyraft.store._encoding.codec import pack_answer, pack_refusal
 from pyraft.store.extensions import _NO_SESSION
 from pyraft.testing import local_cluster
 from tests.support.clusters import Recorder

@@ -15,8 +15,8 @@ from pyraft.errors import RaftError, SnapshotFailedError
 from pyraft.fsm import capture_digest
 from pyraft.snapshots.inmem import InmemSnapshotStore
 from pyraft.store import Sessions, Store
+from pyraft.store._sessions.side_store import CombinedSnapshot
 from pyraft.store.extensions import open_session
-from pyraft.store.formats.side_store import CombinedSnapshot
 
 
 class State(FSMSnapshot):

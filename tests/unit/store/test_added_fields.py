@@ -18,10 +18,10 @@ from pyraft import CommandFailedError, Replicated, command, query
 from pyraft.fsm import capabilities_of
 from pyraft.log import Log
 from pyraft.store import Sessions, encode_call, extensions
-from pyraft.store.calls import MARK
-from pyraft.store.codec import read_answer
-from pyraft.store.dispatch import answer_query
-from pyraft.store.replicated import UpdateNeededError
+from pyraft.store._encoding.codec import read_answer
+from pyraft.store._sessions.dispatch import answer_query
+from pyraft.store.domain.calls import MARK
+from pyraft.store.domain.replicated import UpdateNeededError
 
 
 class Color(Enum):

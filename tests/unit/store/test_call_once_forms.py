@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from pyraft import Replicated, command
-from pyraft.store.calls import decode_call, encode_once_forms
+from pyraft.store.domain.calls import decode_call, encode_once_forms
 
 MANY = "".join(f", p{number}=0" for number in range(40))
 

@@ -10,7 +10,7 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command, command_context
 from pyraft.fsm import UpdateNeededError, capture_digest
 from pyraft.store import Sessions, check_command, encode_call, encode_migration, extensions
-from pyraft.store.dispatch import differences
+from pyraft.store._sessions.dispatch import differences
 from pyraft.testing import check_fsm
 from tests.support.shop import TEA, CompatibleShopV2, Shop, ShopV2
 

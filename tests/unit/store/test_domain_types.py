@@ -34,7 +34,7 @@ from pyraft import (
 )
 from pyraft.fsm import capture_digest
 from pyraft.store import TypeCodec, check_command, encode_call, extensions, read_answer
-from pyraft.store.calls import MARK, Call, pack_typed
+from pyraft.store.domain.calls import MARK, Call, pack_typed
 from pyraft.testing import check_fsm
 from tests.support.shop import CAVIAR, TEA, Line, Order, Shop, ShopError, Status, TooExpensiveError
 

@@ -7,12 +7,13 @@ import pytest
 
 from pyraft import Log, Sessions
 from pyraft.fsm import UpdateNeededError
-from pyraft.store import dispatch, encode_call, encode_migration
+from pyraft.store import encode_call, encode_migration
 from pyraft.store._duties.manifests import _revised
+from pyraft.store._sessions import dispatch
+from pyraft.store._sessions.internals import set_manifests
 from pyraft.store.domain.edits import pinned
 from pyraft.store.domain.fit import Severity, class_facts, class_terms
 from pyraft.store.domain.manifest import Manifest, checksum, pack_manifests
-from pyraft.store.internals import set_manifests
 from pyraft.store.versions import MAX_VERSION, raise_version
 from tests.support.class_shapes import load
 from tests.unit.store.logs import state_of

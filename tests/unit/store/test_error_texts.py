@@ -7,7 +7,7 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, Replicated, query
 from pyraft.server.gateway.proposals import InvalidCommandError
 from pyraft.store import commands, encode_call, read_answer
-from pyraft.store.dispatch import answer_query
+from pyraft.store._sessions.dispatch import answer_query
 
 
 class Plain(Replicated):

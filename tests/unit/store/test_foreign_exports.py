@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from pyraft import ConfigError
-from pyraft.store.formats.key_lines import parse_line
+from pyraft.store._keys.export_format import parse_line
 
 CONSUL = [{"key": "a", "flags": 0, "value": "/zU="}, {"key": "b/", "flags": 0, "value": ""}]
 CONSUL_API = [{"Key": "a", "Flags": 0, "Value": "/zU="}, {"Key": "b/", "Flags": 0, "Value": None}]

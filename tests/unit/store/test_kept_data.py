@@ -10,8 +10,8 @@ import pytest
 from pyraft import ConfigError, CorruptStoreError, Log, Replicated, Sessions
 from pyraft.fsm import UpdateNeededError, capabilities_of
 from pyraft.store import encode_call, encode_migration
-from pyraft.store.calls import pack_migration
-from pyraft.store.dispatch import try_migration
+from pyraft.store._sessions.dispatch import try_migration
+from pyraft.store.domain.calls import pack_migration
 from pyraft.testing import check_fsm
 from tests.support.class_shapes import ODD_TYPES, define, generate, steps, used
 

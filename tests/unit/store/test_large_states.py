@@ -11,10 +11,13 @@ import msgpack
 import pytest
 
 from pyraft import CorruptStoreError, Log, Sessions, Store
-from pyraft.store import commands, extensions, semaphores, table
+from pyraft.store import commands, extensions
+from pyraft.store._keys import locks_and_queues as semaphores
+from pyraft.store._keys import snapshot as store_snapshot
+from pyraft.store._keys import table
+from pyraft.store._keys.table import Cells
+from pyraft.store._sessions import digest as digests
 from pyraft.store.changes import CHANGE_OVERHEAD, OVERHEAD, pack_cell
-from pyraft.store.formats import digests, store_snapshot
-from pyraft.store.table import Cells
 from pyraft.store.versions import raise_version
 from tests.unit.store.logs import feed, state_of
 

@@ -7,9 +7,9 @@ import pytest
 
 from pyraft.log import Log
 from pyraft.store import encode_call, encode_migration
-from pyraft.store.calls import pack_migration
-from pyraft.store.dispatch import try_migration
-from pyraft.store.replicated import UpdateNeededError
+from pyraft.store._sessions.dispatch import try_migration
+from pyraft.store.domain.calls import pack_migration
+from pyraft.store.domain.replicated import UpdateNeededError
 
 MODULE = """
 from contextlib import suppress

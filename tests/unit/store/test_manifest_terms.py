@@ -7,8 +7,8 @@ import pytest
 from msgpack import ExtType, Timestamp
 
 from pyraft import CommandFailedError, Log, Replicated, command
-from pyraft.store.calls import Call, decode_call, encode_call
-from pyraft.store.codec import pack, unpack
+from pyraft.store._encoding.codec import pack, unpack
+from pyraft.store.domain.calls import Call, decode_call, encode_call
 from pyraft.store.domain.manifest import Manifest, missing_terms, pack_manifests, used_terms
 from pyraft.store.domain.manifest_checks import adopt_manifests, unusable_terms
 from tests.support import manifest_walk

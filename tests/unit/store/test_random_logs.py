@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import Sessions, Store
 from pyraft.store import commands, extensions
-from pyraft.store.internals import StoreCursor, StoreInternals
+from pyraft.store._sessions.internals import StoreCursor, StoreInternals
 from pyraft.store.versions import raise_version
 from tests.support.random_logs import RandomLog
 from tests.unit.store.logs import state_of

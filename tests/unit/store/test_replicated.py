@@ -19,9 +19,9 @@ from pyraft import (
     query,
 )
 from pyraft.store import answer_query, check_command, encode_call, read_answer
-from pyraft.store.codec import pack_answer
+from pyraft.store._encoding.codec import pack_answer
+from pyraft.store.domain.replicated_state import _pack, _unpack
 from pyraft.store.extensions import do
-from pyraft.store.replicated_state import _pack, _unpack
 from pyraft.testing import SimCluster, check_fsm
 from tests.support.ports import free_addresses
 from tests.unit.store.logs import state_of

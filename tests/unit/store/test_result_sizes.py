@@ -9,10 +9,10 @@ import pytest
 from pyraft import FSM, BatchingFSM, Log, Replicated, Sessions, command, command_context
 from pyraft.fsm import disk_state
 from pyraft.store import SqliteFSM, encode_call
-from pyraft.store.calls import encode_once
-from pyraft.store.codec import pack, unpack, was_not_admitted
+from pyraft.store._encoding.codec import pack, unpack, was_not_admitted
+from pyraft.store._retries.session_table import MAX_RESULT_BYTES, MAX_RESULTS
+from pyraft.store.domain.calls import encode_once
 from pyraft.store.extensions import do, open_session
-from pyraft.store.session_table import MAX_RESULT_BYTES, MAX_RESULTS
 from pyraft.store.versions import UNSIZED_RESULTS, raise_version
 from tests.support.sessions import Cluster, Ledger
 from tests.support.sessions_on_disk import persisted

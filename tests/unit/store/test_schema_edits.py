@@ -7,7 +7,8 @@ from contextlib import closing, contextmanager
 import pytest
 
 from pyraft import command
-from pyraft.store import SqliteFSM, dispatch
+from pyraft.store import SqliteFSM
+from pyraft.store._sessions import dispatch
 
 SCHEMA = """
 CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a TEXT DEFAULT 'x;y', b INT CHECK (b IN (1, 2)));

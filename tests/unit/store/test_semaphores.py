@@ -6,9 +6,10 @@ import random
 import pytest
 
 from pyraft import CommandFailedError, ConflictError, StateFullError, Store
-from pyraft.store import Grant, Holder, SemaphoreInfo, commands, read_answer, semaphores
+from pyraft.store import Grant, Holder, SemaphoreInfo, commands, read_answer
+from pyraft.store._keys import locks_and_queues as semaphores
+from pyraft.store._sessions.internals import StoreCursor, StoreInternals
 from pyraft.store.extensions import do, end_session
-from pyraft.store.internals import StoreCursor, StoreInternals
 from tests.support.sessions import Clients
 from tests.unit.store.logs import state_of
 
@@ -147,7 +148,7 @@ def test_acquire_requires_session(clients):
 
 
 def test_ticket_count_is_limited(clients, monkeypatch):
-    monkeypatch.setattr("pyraft.store.store.MAX_TICKETS", 3)
+    monkeypatch.setattr("pyraft.store._keys.store.MAX_TICKETS", 3)
     ann = clients.open()
     for _ in range(3):
         clients.send(ann, commands.acquire("door", 1))

@@ -25,7 +25,7 @@ from pyraft import (
     Store,
 )
 from pyraft.store import commands, pack_answer, pack_refusal, read_answer
-from pyraft.store.codec import was_not_admitted
+from pyraft.store._encoding.codec import was_not_admitted
 from pyraft.store.extensions import do, end_session, open_session, set_limit
 from pyraft.store.versions import MAX_VERSION
 from pyraft.testing import check_fsm

@@ -8,7 +8,7 @@ import pytest
 from pyraft import FSM, CommandFailedError, CorruptStoreError, Sessions, Store
 from pyraft.fsm import capture_digest, disk_state
 from pyraft.store import commands, extensions, read_answer
-from pyraft.store.formats import side_store
+from pyraft.store._sessions import side_store
 from pyraft.store.versions import MAX_VERSION, SIDE_STORE, StoreRequiredError, raise_version
 from tests.support.sessions_on_disk import Counter, Disk, Member, entry, persisted
 

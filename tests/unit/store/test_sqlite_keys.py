@@ -17,12 +17,12 @@ import pytest
 from pyraft import CommandFailedError, KeyReusedError, Log, Replicated, Sessions, command, query
 from pyraft.fsm import UpdateNeededError, digest_schema
 from pyraft.store import SqliteFSM, encode_call, encode_migration, pack_answer, pack_refusal, read_answer
-from pyraft.store.calls import MARK as SPEC
-from pyraft.store.calls import decode_call, encode_once
-from pyraft.store.dispatch import answer_query, required_version
-from pyraft.store.domain import key_table
+from pyraft.store._encoding.outcomes import comparable_answer
+from pyraft.store._retries import call_keys as key_table
+from pyraft.store._sessions.dispatch import answer_query, required_version
+from pyraft.store.domain.calls import MARK as SPEC
+from pyraft.store.domain.calls import decode_call, encode_once
 from pyraft.store.extensions import MARK
-from pyraft.store.formats.outcomes import comparable_answer
 from pyraft.store.sqlite import keys
 from pyraft.store.sqlite.offline import read_stopped
 from tests.support.sessions_on_disk import persisted

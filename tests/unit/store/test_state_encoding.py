@@ -19,9 +19,9 @@ import pytest
 from pydantic import BaseModel
 
 from pyraft import ConfigError, CorruptStoreError, Replicated
+from pyraft.store._keys import snapshot as store_snapshot
 from pyraft.store.domain import values
-from pyraft.store.formats import store_snapshot
-from pyraft.store.replicated_state import pack_state, unpack_state
+from pyraft.store.domain.replicated_state import pack_state, unpack_state
 
 
 @dataclass

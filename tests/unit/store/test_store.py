@@ -10,7 +10,7 @@ import pytest
 
 from pyraft import CommandFailedError, ConfigError, ConflictError, CorruptStoreError, StateFullError, Store
 from pyraft.store import Entry, commands
-from pyraft.store.codec import pack_answer
+from pyraft.store._encoding.codec import pack_answer
 from pyraft.testing import SimCluster, check_fsm
 from tests.unit.store.logs import feed, state_of
 

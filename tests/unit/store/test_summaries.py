@@ -6,8 +6,9 @@ from random import Random
 
 import pytest
 
-from pyraft.store import semaphores, table
-from pyraft.store.semaphores import Requester, Semaphore, SemaphoreTable
+from pyraft.store._keys import locks_and_queues as semaphores
+from pyraft.store._keys import table
+from pyraft.store._keys.locks_and_queues import Requester, Semaphore, SemaphoreTable
 
 
 def listed(copies):

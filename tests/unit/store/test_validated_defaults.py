@@ -13,7 +13,7 @@ from pydantic.dataclasses import dataclass
 
 from pyraft import Log, Replicated, Sessions, command
 from pyraft.store import encode_call
-from pyraft.store.codec import pack
+from pyraft.store._encoding.codec import pack
 from pyraft.store.domain.values import TypeTable
 from pyraft.store.versions import raise_version
 

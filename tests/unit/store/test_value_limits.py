@@ -19,18 +19,11 @@ from pyraft import (
     Sessions,
     Store,
 )
-from pyraft.store import (
-    answer_query,
-    check_command,
-    commands,
-    encode_call,
-    extensions,
-    read_answer,
-    replicated_state,
-)
-from pyraft.store.codec import pack, unpack
-from pyraft.store.limits import MAX_CONTAINERS, MAX_DEPTH, MAX_VALUES
-from pyraft.store.nesting import unpack_nested
+from pyraft.store import answer_query, check_command, commands, encode_call, extensions, read_answer
+from pyraft.store._encoding.codec import pack, unpack
+from pyraft.store._encoding.limits import MAX_CONTAINERS, MAX_DEPTH, MAX_VALUES
+from pyraft.store._encoding.nesting import unpack_nested
+from pyraft.store.domain import replicated_state
 from tests.support.documents import Documents, array, nested, raw_put
 from tests.unit.store.logs import state_of
 

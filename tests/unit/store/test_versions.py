@@ -7,9 +7,9 @@ import pytest
 
 from pyraft import FSM, CommandFailedError, ConflictError, Log, Sessions, StateFullError, Store
 from pyraft.store import commands
+from pyraft.store._retries.session_table import SessionTable
+from pyraft.store._sessions import snapshot as session_snapshot
 from pyraft.store.extensions import do, end_session, open_session, set_limit
-from pyraft.store.formats import session_snapshot
-from pyraft.store.session_table import SessionTable
 from pyraft.store.versions import MAX_VERSION, NewerFormatError, raise_version
 from tests.support.sessions import Cluster, make_ledger, make_store
 from tests.unit.store.logs import state_of

@@ -53,7 +53,7 @@ MUTANTS = [
     ),
     Mutant(
         "decision-expiry-valid-in-any-term",
-        "store/sessions.py",
+        "store/_sessions/sessions.py",
         "if (term and term != log.term) or not self._table.remove(session, reason):",
         "if not self._table.remove(session, reason):",
         "another leader may have received a keepalive since the expiry was decided",
@@ -61,7 +61,7 @@ MUTANTS = [
     ),
     Mutant(
         "decision-rewritten-key-expires",
-        "store/table.py",
+        "store/_keys/table.py",
         "            if old[2] != session:\n",
         "            if session and old[2] != session:\n",
         "a key that is rewritten without a TTL before its expiry is applied must stay",
@@ -69,7 +69,7 @@ MUTANTS = [
     ),
     Mutant(
         "decision-requeue-ignores-new-waiter",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "(index, content, attempt))\n        self._grant_or_delete(name, index)\n",
         "(index, content, attempt))\n",
         "a consumer may start to wait before the item returns from its backoff",
@@ -77,7 +77,7 @@ MUTANTS = [
     ),
     Mutant(
         "decision-queue-deleted-before-requeue",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "not (self.free or self.delayed))",
         "not self.free)",
         "the last consumer may leave before the item returns from its backoff",

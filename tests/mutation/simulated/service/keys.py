@@ -10,7 +10,7 @@ from ..mutant import Mutant
 MUTANTS = [
     Mutant(
         "key-add-extends-the-window",
-        "store/store.py",
+        "store/_keys/store.py",
         "(_parse_number(cell[0]), cell[2]) if cell",
         "(_parse_number(cell[0]), new_owner or cell[2]) if cell",
         "the TTL of a counter starts when the counter is created",
@@ -26,7 +26,7 @@ MUTANTS = [
     ),
     Mutant(
         "key-prefix-deleted-unseen-by-watches",
-        "store/store.py",
+        "store/_keys/store.py",
         "((key, None) for key, _ in removed.items()), size)",
         "(), 0)",
         "a watch receives the keys that delete_prefix removes",

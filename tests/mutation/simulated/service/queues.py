@@ -18,7 +18,7 @@ MUTANTS = [
     ),
     Mutant(
         "queue-crash-uses-no-attempt",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "session, index, False, version, SESSION_ENDED)",
         "session, index, False, version, None)",
         "an item that kills its consumers must become a dead letter too",
@@ -26,7 +26,7 @@ MUTANTS = [
     ),
     Mutant(
         "queue-limit-lost-after-delay",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "semaphore.item_limits[index] = semaphore.item_limits.pop(position)",
         "del semaphore.item_limits[position]",
         "an item keeps its max_attempts when it gets a new position",
@@ -34,7 +34,7 @@ MUTANTS = [
     ),
     Mutant(
         "queue-deleted-with-dead-letters",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "if self.waiters or self.granted or self.dead:",
         "if self.waiters or self.granted:",
         "dead letters stay after the last consumer has left",

@@ -10,7 +10,7 @@ from ..mutant import Mutant
 MUTANTS = [
     Mutant(
         "restored-size-omits-ephemeral-keys",
-        "store/table.py",
+        "store/_keys/table.py",
         "_size(key, value)\n            self._bind(",
         "0 if session else _size(key, value)\n            self._bind(",
         "ephemeral keys count toward the size limit",
@@ -18,7 +18,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-size-counts-encoded-keys",
-        "store/table.py",
+        "store/_keys/table.py",
         "_size(key, value)\n            self._bind(",
         "len(key.encode()) + len(value) + OVERHEAD\n            self._bind(",
         "a key counts with its length in characters, which differs from its length in bytes beyond ASCII",
@@ -26,7 +26,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-size-omits-delayed-items",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "chain(semaphore.free, semaphore.delayed.values(), held)",
         "chain(semaphore.free, held)",
         "queue items that are backing off count toward the size limit",
@@ -34,7 +34,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-size-counts-lock-permits",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "        if not slots:\n            held =",
         "        if semaphore.granted or not slots:\n            held =",
         "the permits of a lock do not count toward the size limit",
@@ -42,7 +42,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-tickets-omit-waiters",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "add((name, ticket))\n            self.tickets += 1",
         "add((name, ticket))\n            self.tickets += ticket in semaphore.granted",
         "waiting requests count toward the limit on tickets",
@@ -50,7 +50,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-backoff-not-indexed",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "            self._delayed[name, position] = position\n",
         "",
         "an item that was backing off in the snapshot must be resumed",
@@ -58,7 +58,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-grants-not-indexed",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "Item(*item), token)\n            self._record_grant(name, ticket, semaphore.granted[ticket])\n",
         "Item(*item), token)\n",
         "a client that fails over to a restored member must find its grants there",
@@ -66,7 +66,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-permits-counted-from-holders",
-        "store/semaphores.py",
+        "store/_keys/locks_and_queues.py",
         "        semaphore.unused = unused\n",
         "        semaphore.unused = min(unused, len(granted))\n",
         "a released permit must not be created a second time, which shows only when every slot is taken",
@@ -74,7 +74,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-store-limit-dropped",
-        "store/store.py",
+        "store/_keys/store.py",
         "            self._index, self._max_bytes = header\n",
         "            self._index = header.applied\n",
         "the size limit is replicated state",
@@ -82,7 +82,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-history-claims-earlier-changes",
-        "store/store.py",
+        "store/_keys/store.py",
         "ChangeHistory(self._recent_bytes, start=self._index)",
         "ChangeHistory(self._recent_bytes, start=self._replaced_index)",
         "the history does not have the changes that the snapshot skipped",
@@ -90,7 +90,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-key-order-loses-chunk-ends",
-        "store/table.py",
+        "store/_keys/table.py",
         "self._starts.append(key)",
         "self._starts.append(max(self._chunks[-2]))",
         "every key must be found, also in a store with more keys than fit into one chunk",
@@ -98,7 +98,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-session-limit-dropped",
-        "store/formats/session_snapshot.py",
+        "store/_sessions/snapshot.py",
         "table_type(max_sessions, version)",
         "table_type(version=version)",
         "the session limit is replicated state",
@@ -106,7 +106,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-clients-not-counted",
-        "store/formats/session_snapshot.py",
+        "store/_sessions/snapshot.py",
         "table.add(id, SessionState(ttl, next, results))",
         "table.open[id] = SessionState(ttl, next, results)",
         "restored sessions count toward the session limit",
@@ -114,7 +114,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-result-size-counts-recent-results",
-        "store/session_table.py",
+        "store/_retries/session_table.py",
         "_counted_size, results[:-_RECENT_RESULTS])",
         "_counted_size, results)",
         "the newest results do not count toward a session's size limit",
@@ -122,7 +122,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-result-size-reset",
-        "store/session_table.py",
+        "store/_retries/session_table.py",
         "self._old_bytes = sum(map(_counted_size, results[:-_RECENT_RESULTS]))",
         "self._old_bytes = 0",
         "older unacknowledged results count toward a session's size limit",
@@ -130,7 +130,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored-store-keeps-its-version",
-        "store/sessions.py",
+        "store/_sessions/sessions.py",
         "        self._announce_version()\n        self._set_manifests(",
         "        self._set_manifests(",
         "a member that skips the entry that raised the cluster version learns it from the snapshot",

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from ..errors import (
+from ...errors import (
     CommandFailedError,
     ConfigError,
     ConflictError,

@@ -20,10 +20,10 @@ import msgpack
 
 from ...errors import ConfigError
 from ...log import Log
-from ..calls import is_typed
-from ..codec import pack_answer
+from ..domain.calls import is_typed
 from ..domain.schema import Schema
 from ..domain.values import TypeTable, UnknownTypeError
+from .codec import pack_answer
 
 Fallback = Callable[[Log, Any], bytes]
 """Returns the outcome of a single command from its result or its exception."""

@@ -10,15 +10,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from ..log import Log
-from . import commands, extensions
-from .changes import Cell, Entry, Page
-from .domain.machine import is_machine
-from .semaphores import DelayClock, Grant, Item, Summary
-from .session_table import SessionState
+from ...log import Log
+from .. import commands, extensions
+from .._keys.locks_and_queues import DelayClock, Grant, Item, Summary
+from .._keys.store import Store
+from .._keys.table import Cells, PageLimits, SortedMap
+from .._retries.session_table import SessionState
+from ..changes import Cell, Entry, Page
+from ..domain.machine import is_machine
 from .sessions import Sessions
-from .store import Store
-from .table import Cells, PageLimits, SortedMap
 
 T = TypeVar("T")
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..errors import ConfigError
-from ..fsm import FSM, OnDiskFSM
-from ..log import Log
-from . import commands
-from .calls import (
+from ...errors import ConfigError
+from ...fsm import FSM, OnDiskFSM
+from ...log import Log
+from .. import commands
+from .._encoding.codec import as_query_answer, command_error, pack_refusal
+from .._keys.store import Store
+from .._retries.call_keys import NO_KEYS
+from ..domain.calls import (
     MIGRATE,
     ONCE_PREFIX,
     Call,
@@ -19,18 +22,15 @@ from .calls import (
     pack_typed,
     typed_version,
 )
-from .codec import as_query_answer, command_error, pack_refusal
-from .domain.class_versions import try_migration as try_class_migration
-from .domain.execution import check_call, run_query, without_migration
-from .domain.fit import Difference
-from .domain.key_table import NO_KEYS
-from .domain.machine import all_versions, class_version, is_machine, local_entry
-from .domain.manifest_checks import unusable_terms
-from .replicated import Replicated
+from ..domain.class_versions import try_migration as try_class_migration
+from ..domain.execution import check_call, run_query, without_migration
+from ..domain.fit import Difference
+from ..domain.machine import all_versions, class_version, is_machine, local_entry
+from ..domain.manifest_checks import unusable_terms
+from ..domain.replicated import Replicated
+from ..tracebacks import log_traceback
+from ..versions import INITIAL_VERSION, MANIFESTS, SQLITE_CALLS, SQLITE_KEYS, TYPED_CALLS
 from .sessions import Sessions
-from .store import Store
-from .tracebacks import log_traceback
-from .versions import INITIAL_VERSION, MANIFESTS, SQLITE_CALLS, SQLITE_KEYS, TYPED_CALLS
 
 
 def check_command(fsm: FSM, data: bytes) -> None:

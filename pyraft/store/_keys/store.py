@@ -10,7 +10,7 @@ from itertools import accumulate, islice
 from threading import Lock
 from typing import Any, BinaryIO
 
-from ..errors import (
+from ...errors import (
     CommandFailedError,
     CommandTooLargeError,
     ConfigError,
@@ -18,17 +18,19 @@ from ..errors import (
     QueueFullError,
     StateFullError,
 )
-from ..fsm import BatchingFSM, Capabilities, Digest
-from ..log import Log
-from ..runtime.logs import GuardedLogger
-from .changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes, unpack_cell
-from .codec import command_error, pack_answer, pack_refusal
-from .commands import LARGEST_NUMBER, VERB_VERSIONS, decode
-from .extensions import session_of
-from .formats import store_snapshot
-from .formats.digests import store_digest
-from .formats.outcomes import comparable_value, comparable_values
-from .semaphores import (
+from ...fsm import BatchingFSM, Capabilities, Digest
+from ...log import Log
+from ...runtime.logs import GuardedLogger
+from .._encoding.codec import command_error, pack_answer, pack_refusal
+from .._encoding.outcomes import comparable_value, comparable_values
+from .._retries.session_table import MAX_RESULT_BYTES
+from .._sessions.digest import store_digest
+from ..changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes, unpack_cell
+from ..commands import LARGEST_NUMBER, VERB_VERSIONS, decode
+from ..extensions import session_of
+from ..versions import INITIAL_VERSION, KEY_LIFETIMES, QUEUE_OPTIONS
+from . import snapshot as store_snapshot
+from .locks_and_queues import (
     MAX_TICKETS,
     NO_ERROR,
     DeadLetter,
@@ -41,9 +43,7 @@ from .semaphores import (
     SemaphoreTable,
     serialize_semaphore,
 )
-from .session_table import MAX_RESULT_BYTES
 from .table import Cells, KeyTable, PageLimits
-from .versions import INITIAL_VERSION, KEY_LIFETIMES, QUEUE_OPTIONS
 
 _log = GuardedLogger(__name__)
 

@@ -34,16 +34,16 @@ from uuid import UUID
 
 import msgpack
 
-from ..errors import CommandFailedError, ConfigError, RaftError
-from ..fsm import OnDiskFSM
-from ..retry_cache.cache import KeyReusedError
-from ..runtime.introspection import return_type, signature
-from .codec import as_query_error, pack, read_answer, unpack
-from .domain.exceptions import for_remote_caller
-from .domain.key_table import HASH_BYTES, NO_KEYS, RECORD_BYTES, REPEAT, REUSED, REUSED_TEXT
-from .domain.schema import Schema
-from .domain.values import UnknownTypeError, is_model_type, with_tuples
-from .limits import check_limits
+from ...errors import CommandFailedError, ConfigError, RaftError
+from ...fsm import OnDiskFSM
+from ...retry_cache.cache import KeyReusedError
+from ...runtime.introspection import return_type, signature
+from .._encoding.codec import as_query_error, pack, read_answer, unpack
+from .._encoding.limits import check_limits
+from .._retries.call_keys import HASH_BYTES, NO_KEYS, RECORD_BYTES, REPEAT, REUSED, REUSED_TEXT
+from .exceptions import for_remote_caller
+from .schema import Schema
+from .values import UnknownTypeError, is_model_type, with_tuples
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])

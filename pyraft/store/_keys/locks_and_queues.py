@@ -25,11 +25,11 @@ from itertools import chain, count, islice, takewhile
 from math import ceil
 from typing import Any, NamedTuple
 
-from .changes import OVERHEAD
-from .commands import MAX_DELAY
-from .session_table import SessionState, SessionTable
+from .._retries.session_table import SessionState, SessionTable
+from ..changes import OVERHEAD
+from ..commands import MAX_DELAY
+from ..versions import QUEUE_BACKOFF
 from .table import SortedMap, sorted_in_pieces
-from .versions import QUEUE_BACKOFF
 
 MAX_TICKETS = 100_000
 """The maximum number of grants and waiting requests across all semaphores."""

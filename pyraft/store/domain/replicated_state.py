@@ -34,24 +34,17 @@ from typing import Any, Final
 
 import msgpack
 
-from ..errors import ConfigError
-from ..runtime.introspection import assigned_attributes, effective_members
-from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
-from .domain.class_body import REMEDY, Watch, is_transient, modified_class_data, names_to_copy, unkept_data
-from .domain.losses import Losses, current_losses, note_loss
-from .domain.markers import listed_names, transient_advice
-from .domain.mutability import is_constant
-from .domain.schema import Schema
-from .domain.values import (
-    ColumnPacker,
-    TypeTable,
-    UnknownTypeError,
-    UnsupportedTypeError,
-    is_record_type,
-    is_stored,
-)
-from .domain.writes import Place
-from .nesting import Container, describe_container, pack_nested, read_header, unpack_nested
+from ...errors import ConfigError
+from ...runtime.introspection import assigned_attributes, effective_members
+from .._encoding.codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
+from .._encoding.nesting import Container, describe_container, pack_nested, read_header, unpack_nested
+from .class_body import REMEDY, Watch, is_transient, modified_class_data, names_to_copy, unkept_data
+from .losses import Losses, current_losses, note_loss
+from .markers import listed_names, transient_advice
+from .mutability import is_constant
+from .schema import Schema
+from .values import ColumnPacker, TypeTable, UnknownTypeError, UnsupportedTypeError, is_record_type, is_stored
+from .writes import Place
 
 _MUTABLE_TYPES = (list, dict, set)
 _INITIALIZERS = ("__init__", "__post_init__")

@@ -10,15 +10,17 @@ from functools import partial
 from types import EllipsisType, FunctionType
 from typing import Any, BinaryIO, ClassVar, Self
 
-from ..configuration import Configuration
-from ..errors import CommandFailedError, ConfigError, CorruptStoreError
-from ..fsm import FSM, Capabilities, ConfigurationStore, Digest
-from ..fsm import UpdateNeededError as UpdateNeededError
-from ..log import Log
-from ..runtime.introspection import annotated_names, assigned_attributes
-from .calls import MARK, MIGRATION_PENDING, typed_version
-from .codec import DIRECT_CALL, UNSUPPORTED_ASSIGNMENT
-from .domain.attributes import (
+from ...configuration import Configuration
+from ...errors import CommandFailedError, ConfigError, CorruptStoreError
+from ...fsm import FSM, Capabilities, ConfigurationStore, Digest
+from ...fsm import UpdateNeededError as UpdateNeededError
+from ...log import Log
+from ...runtime.introspection import annotated_names, assigned_attributes
+from .._encoding.codec import DIRECT_CALL, UNSUPPORTED_ASSIGNMENT
+from .._encoding.outcomes import comparable_call
+from .._retries.call_keys import KeyTable
+from .._sessions.digest import replicated_digest
+from .attributes import (
     attributes_with_data,
     describe_attributes,
     discarded_attributes,
@@ -28,32 +30,18 @@ from .domain.attributes import (
     replaced_attributes,
     unused_leftovers,
 )
-from .domain.class_body import REMEDY
-from .domain.class_versions import create_previous, migration_failure, object_for
-from .domain.class_versions import encode_migration as encode_migration
-from .domain.context import current_context
-from .domain.declaration import declare
-from .domain.execution import TYPE_ADVICE, apply_call
-from .domain.fit import Difference, Severity
-from .domain.key_table import KeyTable
-from .domain.machine import (
-    Bookkeeping,
-    class_version,
-    holder_of,
-    local_entry,
-    manifest_of,
-    mark_rules,
-    set_holder,
-)
-from .domain.manifest import Manifest
-from .domain.manifest_checks import check_data_is_visible
-from .domain.markers import refuse_transient_state, refuse_unless_transient
-from .domain.schema import Schema, Types
-from .domain.snapshot import add_header, split_header
-from .domain.values import UnknownTypeError, is_model_type
-from .domain.writes import reached_names
-from .formats.digests import replicated_digest
-from .formats.outcomes import comparable_call
+from .calls import MARK, MIGRATION_PENDING, typed_version
+from .class_body import REMEDY
+from .class_versions import create_previous, migration_failure, object_for
+from .class_versions import encode_migration as encode_migration
+from .context import current_context
+from .declaration import declare
+from .execution import TYPE_ADVICE, apply_call
+from .fit import Difference, Severity
+from .machine import Bookkeeping, class_version, holder_of, local_entry, manifest_of, mark_rules, set_holder
+from .manifest import Manifest
+from .manifest_checks import check_data_is_visible
+from .markers import refuse_transient_state, refuse_unless_transient
 from .replicated_state import (
     SUPPORTED_TYPES,
     Attributes,
@@ -64,6 +52,10 @@ from .replicated_state import (
     unkept_attributes,
     unpack_state,
 )
+from .schema import Schema, Types
+from .snapshot import add_header, split_header
+from .values import UnknownTypeError, is_model_type
+from .writes import reached_names
 
 _in_override: ContextVar[bool] = ContextVar("pyraft_in_override", default=False)
 

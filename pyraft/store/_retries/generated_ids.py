@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from typing import Any
 
-from ..codec import pack
+from .._encoding.codec import pack
 
 UNSET = "(unset)"
 """The key under which an encoded record lists the fields that were not given, and the positions of its defaults."""

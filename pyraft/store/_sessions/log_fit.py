@@ -8,11 +8,11 @@ from pathlib import Path
 from ...errors import ConfigError, RaftError
 from ...fsm import FSM, OnDiskFSM
 from ...log import Log, LogType
-from ..dispatch import check_command, is_store
+from .._keys.store import Store
+from ..domain.replicated import Replicated
 from ..extensions import MARK, Do, enable_store, read_extension
-from ..replicated import Replicated
-from ..sessions import Sessions
-from ..store import Store
+from .dispatch import check_command, is_store
+from .sessions import Sessions
 
 KIND_FILE = "fsm.kind"
 """The file in which a ``Server`` records whether it runs the ``Store`` or a custom state machine."""

@@ -12,7 +12,7 @@ from heapq import merge
 from itertools import islice
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from .changes import OVERHEAD, Cell, Change, Entry, PackedCell, Page, pack_cell, unpack_cell
+from ..changes import OVERHEAD, Cell, Change, Entry, PackedCell, Page, pack_cell, unpack_cell
 
 V = TypeVar("V")
 

@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ...errors import REJOIN, ConfigError, CorruptStoreError
-from ..codec import pack, unpack
+from .._encoding.codec import pack, unpack
+from .._retries.session_table import DEFAULT_MAX_SESSIONS, ResultSlot, SessionState, SessionTable
 from ..extensions import Do
-from ..session_table import DEFAULT_MAX_SESSIONS, ResultSlot, SessionState, SessionTable
 from ..versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
 
 PREFIX = b"sessions/"

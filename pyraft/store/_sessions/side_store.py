@@ -21,9 +21,9 @@ from ...errors import REJOIN, ConfigError, CorruptStoreError
 from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, persist_checked, stream_of
 from ...log import Log
 from ...snapshots.base import SnapshotSink
-from ..codec import pack, unpack
-from ..store import Store
-from .session_metadata import PREFIX
+from .._encoding.codec import pack, unpack
+from .._keys.store import Store
+from .metadata import PREFIX
 
 _BASE = PREFIX + b"store/base/"
 _JOURNAL = PREFIX + b"store/journal/"

@@ -7,9 +7,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, BinaryIO
 
-from ..configuration import Configuration
-from ..errors import ConfigError, StateFullError
-from ..fsm import (
+from ...configuration import Configuration
+from ...errors import ConfigError, StateFullError
+from ...fsm import (
     FSM,
     BackupRewriter,
     BatchingFSM,
@@ -24,16 +24,29 @@ from ..fsm import (
     disk_state,
     mark_created,
 )
-from ..log import Log
-from ..runtime.logs import GuardedLogger
-from .calls import is_typed
-from .codec import command_error, is_applying, pack_answer, pack_refusal
-from .domain.key_table import REPEAT, KnownKey
-from .domain.machine import class_version, find_hook, is_machine, replace_clock, run_hook
-from .domain.manifest import checksum
-from .domain.manifest_checks import adopt_manifests, check_data_is_visible, check_edits
-from .domain.validated_defaults import decode_at
-from .extensions import (
+from ...log import Log
+from ...runtime.logs import GuardedLogger
+from .._encoding.codec import command_error, is_applying, pack_answer, pack_refusal
+from .._encoding.outcomes import (
+    CONTAINERS,
+    Fallback,
+    answered_value,
+    comparable_answer,
+    comparable_answers,
+    comparable_typed,
+)
+from .._keys.locks_and_queues import delay_grants
+from .._keys.store import Store
+from .._retries.call_keys import REPEAT, KnownKey
+from .._retries.session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
+from .._retries.session_ttl import closed_ttl, is_closed
+from ..domain.calls import is_typed
+from ..domain.machine import class_version, find_hook, is_machine, replace_clock, run_hook
+from ..domain.manifest import checksum
+from ..domain.manifest_checks import adopt_manifests, check_data_is_visible, check_edits
+from ..domain.replicated import Replicated
+from ..domain.validated_defaults import decode_at
+from ..extensions import (
     _NO_SESSION,
     MARK,
     Do,
@@ -47,26 +60,9 @@ from .extensions import (
     _SetManifests,
     read_extension,
 )
-from .formats import side_store
-from .formats.digests import capture_both, capture_sessions
-from .formats.outcomes import (
-    CONTAINERS,
-    Fallback,
-    answered_value,
-    comparable_answer,
-    comparable_answers,
-    comparable_typed,
-)
-from .formats.session_metadata import PREFIX, StoredSessionTable
-from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
-from .formats.session_ttl import closed_ttl, is_closed
-from .replicated import Replicated
-from .semaphores import delay_grants
-from .serving import create_duties
-from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
-from .store import Store
-from .tracebacks import log_traceback
-from .versions import (
+from ..serving import create_duties
+from ..tracebacks import log_traceback
+from ..versions import (
     CLOCK_RESETS,
     KEY_LIFETIMES,
     LIMIT_NAME,
@@ -78,6 +74,10 @@ from .versions import (
     NewerFormatError,
     StoreRequiredError,
 )
+from . import side_store
+from .digest import capture_both, capture_sessions
+from .metadata import PREFIX, StoredSessionTable
+from .snapshot import InnerSnapshot, has_table, read, wrap_snapshot
 
 _log = GuardedLogger(__name__)
 

@@ -19,8 +19,8 @@ from ...errors import CorruptStoreError
 from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
 from ..changes import Cell
-from ..semaphores import DelayClock, SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
-from ..table import Cells, KeyTable, sorted_in_pieces
+from .locks_and_queues import DelayClock, SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
+from .table import Cells, KeyTable, sorted_in_pieces
 
 MAGIC = b"pyraft-store-1\n"
 

@@ -14,11 +14,18 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from ..errors import SessionEndedError
-from .codec import OUT_OF_ORDER, RESULT_DISCARDED, TOO_MANY_UNACKNOWLEDGED, command_error, pack, pack_refusal
-from .domain.key_table import REPEAT
-from .extensions import Do
-from .versions import INITIAL_VERSION, KEY_LIFETIMES, UNSIZED_RESULTS
+from ...errors import SessionEndedError
+from .._encoding.codec import (
+    OUT_OF_ORDER,
+    RESULT_DISCARDED,
+    TOO_MANY_UNACKNOWLEDGED,
+    command_error,
+    pack,
+    pack_refusal,
+)
+from ..extensions import Do
+from ..versions import INITIAL_VERSION, KEY_LIFETIMES, UNSIZED_RESULTS
+from .call_keys import REPEAT
 
 DEFAULT_MAX_SESSIONS = 10_000
 """The default limit on open sessions. All servers must agree on the limit, so only a log entry can change it."""

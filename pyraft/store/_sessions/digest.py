@@ -16,12 +16,12 @@ from typing import Any
 
 import msgpack
 
-from ..codec import ERROR_DETAILS, pack
+from .._encoding.codec import ERROR_DETAILS, pack
+from .._encoding.outcomes import comparable_answer, comparable_typed
+from .._keys.locks_and_queues import SemaphoreSnapshot
+from .._keys.table import Cells, sorted_in_pieces
+from .._retries.session_table import SessionTable
 from ..domain.values import TypeTable
-from ..semaphores import SemaphoreSnapshot
-from ..session_table import SessionTable
-from ..table import Cells, sorted_in_pieces
-from .outcomes import comparable_answer, comparable_typed
 
 _NO_TYPES = TypeTable("")
 _ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]

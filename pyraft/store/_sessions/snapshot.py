@@ -21,10 +21,10 @@ from typing import Any, BinaryIO, cast
 from ...errors import ConfigError, CorruptStoreError, UnsupportedProtocolError
 from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, persist_checked, stream_of
 from ...snapshots.base import SnapshotSink
-from ..codec import pack, unpack
-from ..session_table import SessionState, SessionTable
+from .._encoding.codec import pack, unpack
+from .._keys import snapshot as store_snapshot
+from .._retries.session_table import SessionState, SessionTable
 from ..versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
-from . import store_snapshot
 from .side_store import ChunkReader
 
 MAGIC = b"pyraft-sessions-1\n"

@@ -6,7 +6,7 @@ the same effect on every member and in every replay, even if it predates a limit
 
 from __future__ import annotations
 
-from ..errors import CommandTooLargeError, ConfigError
+from ...errors import CommandTooLargeError, ConfigError
 from .nesting import EXTENSION, SCALAR, SCALAR_SIZES, read_header
 
 MAX_DEPTH = 100

@@ -1,0 +1,1 @@
+"""The encodings and limits that all ready-made state machines share."""

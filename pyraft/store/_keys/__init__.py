@@ -1,0 +1,1 @@
+"""``Store``: keys, locks and queues."""

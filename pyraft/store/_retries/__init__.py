@@ -1,0 +1,1 @@
+"""The tables that recognize a retried command."""

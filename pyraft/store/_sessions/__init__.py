@@ -1,0 +1,1 @@
+"""``Sessions``, its formats, and the access to whichever state machine it wraps."""

@@ -1,1 +1,0 @@
-"""The snapshot formats of ``Sessions`` and ``Store``."""
