@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from ..runtime.lazy import load_module
 
 if TYPE_CHECKING:
-    from ..store._keys.locks_and_queues import DeadLetter, Holder, QueueSize
+    from ..store.semaphores import DeadLetter, Holder, QueueSize
     from .client import Client
     from .recipes.grants import Hold
     from .recipes.lock import BlockingLock, Lock

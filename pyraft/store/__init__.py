@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from ..runtime.lazy import load_module
 from . import commands, extensions
 from ._encoding.codec import pack_answer, pack_refusal, read_answer
-from ._keys.locks_and_queues import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
 from ._keys.store import Store
 from ._sessions.dispatch import answer_query, check_command
 from ._sessions.sessions import Sessions
@@ -22,6 +21,7 @@ from .domain.context import CommandContext, command_context
 from .domain.replicated import Replicated, encode_migration
 from .domain.values import TypeCodec
 from .extensions import session_of
+from .semaphores import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
 
 if TYPE_CHECKING:
     from .sqlite.fsm import SqliteFSM

@@ -31,9 +31,10 @@ from ...store import Sessions, Store
 from ...store._duties.requests import describe_request
 from ...store._duties.survey import summarize_versions
 from ...store._encoding.codec import unpack
-from ...store._keys.locks_and_queues import QueueSize, Requester, Summary
+from ...store._keys.locks_and_queues import Summary
 from ...store._sessions.internals import SessionsInternals, StoreInternals
 from ...store.domain.machine import is_machine
+from ...store.semaphores import QueueSize, Requester
 from .health import assess, migration_warnings
 
 MAX_VIEWERS = 200

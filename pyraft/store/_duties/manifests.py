@@ -20,10 +20,11 @@ from ...futures import RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from .. import Sessions
-from .._encoding.codec import TOO_EARLY, UnknownCommandError, pack, pack_refusal, read_answer
+from .._encoding.codec import TOO_EARLY, pack, pack_refusal, read_answer
 from .._retries.call_keys import NO_KEYS
 from .._sessions.dispatch import call_in, class_versions
 from .._sessions.internals import SessionsInternals, set_manifests
+from ..codec import UnknownCommandError
 from ..domain.calls import MIGRATE, ONCE_TERM, Call
 from ..domain.edits import pinned
 from ..domain.fit import ATTRIBUTE, inherited_terms

@@ -30,6 +30,7 @@ from ...errors import (
     SessionEndedError,
     StateFullError,
 )
+from ..codec import StoredError, UnknownCommandError
 from .limits import check_limits
 from .nesting import Container, describe_container, pack_nested, unpack_nested
 
@@ -114,16 +115,6 @@ _UNKNOWN_COMMAND = "unknown"  # The stored value of an UnknownCommandError.
 
 ERROR_DETAILS = "pyraft-error"
 """The first item of an error's value if the others describe the exception (see ``domain/exceptions.py``)."""
-
-
-class StoredError(CommandFailedError):
-    """An application's exception that carries the fields of its stored result."""
-
-    _stored: list[Any]
-
-
-class UnknownCommandError(CommandFailedError, ConfigError):
-    """A call is retired, or no member has it. Programs may catch that as ConfigError, as without a manifest."""
 
 
 def is_library_kind(kind: str) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from itertools import compress, count
 from operator import itemgetter, not_
 from struct import Struct
@@ -18,11 +17,7 @@ from typing import Any
 
 import msgpack
 
-from ...errors import ConfigError
 from ...log import Log
-from ..domain.calls import is_typed
-from ..domain.schema import Schema
-from ..domain.values import TypeTable, UnknownTypeError
 from .codec import pack_answer
 
 Fallback = Callable[[Log, Any], bytes]
@@ -96,25 +91,6 @@ def answered_value(answer: bytes) -> Any:
         return msgpack.unpackb(answer[2:], strict_map_key=False, use_list=False)
     except (ValueError, TypeError, RecursionError):
         return None
-
-
-def comparable_call(schema: Callable[[], Schema], log: Log, result: Any) -> bytes:
-    """Return the bytes to compare for a ``@command`` that returned ``result`` to a local caller."""
-    if is_typed(log.data):
-        types = schema().types
-        with suppress(UnknownTypeError, ValueError):  # A subclass has replaced the result.
-            if type(result := types.encode(result)) in (list, dict):
-                return comparable_typed(types, pack_answer(result))
-    return comparable_value(result)
-
-
-def comparable_typed(types: TypeTable, answer: bytes) -> bytes:
-    """Return ``comparable_answer`` for the result of a typed call."""
-    if not answer[1] and b"$" in answer:
-        # The value may be too deep, or a subclass may have replaced it with one that only looks typed.
-        with suppress(ValueError, TypeError, AttributeError, RecursionError, ConfigError):
-            return types.comparable(answer)
-    return comparable_answer(answer)
 
 
 def _sorted_dict(pairs: Any) -> dict[Any, Any]:

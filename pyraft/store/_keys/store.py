@@ -24,25 +24,14 @@ from ...runtime.logs import GuardedLogger
 from .._encoding.codec import command_error, pack_answer, pack_refusal
 from .._encoding.outcomes import comparable_value, comparable_values
 from .._retries.session_table import MAX_RESULT_BYTES
-from .._sessions.digest import store_digest
 from ..changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes, unpack_cell
 from ..commands import LARGEST_NUMBER, VERB_VERSIONS, decode
 from ..extensions import session_of
+from ..semaphores import DeadLetter, Grant, Holder, QueueSize, Requester, SemaphoreInfo
 from ..versions import INITIAL_VERSION, KEY_LIFETIMES, QUEUE_OPTIONS
 from . import snapshot as store_snapshot
-from .locks_and_queues import (
-    MAX_TICKETS,
-    NO_ERROR,
-    DeadLetter,
-    Grant,
-    Holder,
-    QueueSize,
-    Requester,
-    SemaphoreInfo,
-    SemaphoreSnapshot,
-    SemaphoreTable,
-    serialize_semaphore,
-)
+from .digest import store_digest
+from .locks_and_queues import MAX_TICKETS, NO_ERROR, SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
 from .table import Cells, KeyTable, PageLimits
 
 _log = GuardedLogger(__name__)

@@ -14,7 +14,8 @@ from collections import deque
 from typing import Any
 
 from ...errors import ConfigError, CorruptStoreError
-from .._encoding.codec import ERROR_DETAILS, StoredError, command_error, pack, pack_refusal, unpack
+from .._encoding.codec import ERROR_DETAILS, command_error, pack, pack_refusal, unpack
+from ..codec import StoredError
 from .generated_ids import hash_of_ids
 
 HASH_BYTES = 15

@@ -18,18 +18,6 @@ UNSET = "(unset)"
 _UUID = re.compile(r"(urn:uuid:)?\{?(-*[0-9a-fA-F]){32}\}?")
 
 
-class StoredFields(set[str]):
-    """The ``model_fields_set`` of a model from the cluster, whose generated fields identify a stored record.
-
-    An application's pickles name this class, so it must stay importable from this module.
-    """
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return repr({*self})
-
-
 def is_id_or_time(plain: Any) -> bool:
     """Return whether an encoded value is a UUID, the text of a UUID, or a datetime."""
     if type(plain) is str:

@@ -1,55 +1,23 @@
-"""The state digests of ``Store``, ``Sessions`` and ``Replicated``.
-
-Members of different versions compare these digests, so the hashed records are a wire format: any change makes
-a rolling upgrade look like a divergence.
-
-A digest includes the counters that enforce limits, although a restore derives them from the rest of the state.
-A wrong counter would otherwise go unnoticed until one member rejects a command that the others accept.
-"""
+"""The digest of ``Sessions``. Its records are a wire format; see ``_encoding/digests.py``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from hashlib import sha256
+from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any
 
 import msgpack
 
 from .._encoding.codec import ERROR_DETAILS, pack
-from .._encoding.outcomes import comparable_answer, comparable_typed
-from .._keys.locks_and_queues import SemaphoreSnapshot
-from .._keys.table import Cells, sorted_in_pieces
+from .._encoding.digests import hash_records
+from .._encoding.outcomes import comparable_answer
 from .._retries.session_table import SessionTable
+from ..domain.outcomes import comparable_typed
 from ..domain.values import TypeTable
 
 _NO_TYPES = TypeTable("")
 _ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]
 _DETAILS_PREFIX = b"\x94" + pack(ERROR_DETAILS)
-
-
-def store_digest(
-    counters: list[int], cells: Cells, semaphores: list[SemaphoreSnapshot], extras: dict[str, Any]
-) -> bytes:
-    """Hash a copy of the state of a ``Store``."""
-
-    def records() -> Iterator[Any]:
-        yield ["store", *counters, len(cells), len(semaphores)]
-        yield from cells.rows()
-        for semaphore in sorted_in_pieces(semaphores):
-            name, slots, unused, free, waiters, granted, delayed = semaphore[:7]
-            yield [name, slots, unused, len(free), len(waiters), len(granted), len(delayed)]
-            yield from sorted_in_pieces(free)
-            yield from waiters  # Their order decides who is served next.
-            yield from sorted_in_pieces(granted)
-            yield from sorted_in_pieces(delayed)
-            for kind, values in semaphore.extras().items():
-                yield [kind, len(values)]
-                yield from values
-        if extras:
-            yield extras
-
-    return _hash(records())
 
 
 class _SessionsDigest(bytes):
@@ -87,8 +55,8 @@ def capture_sessions(
 
     def compute() -> bytes:
         inner_digest = inner()
-        digest = _SessionsDigest(_hash(records(inner_digest, has_results=True)))
-        digest.without_results = _hash(records(inner_digest, has_results=False))
+        digest = _SessionsDigest(hash_records(records(inner_digest, has_results=True)))
+        digest.without_results = hash_records(records(inner_digest, has_results=False))
         digest.inner, digest.without_sessions = inner_digest, inner_digest if is_pristine else None
         return digest
 
@@ -97,14 +65,7 @@ def capture_sessions(
 
 def capture_both(inner: Callable[[], bytes], store: Callable[[], bytes]) -> Callable[[], bytes]:
     """Return a function that combines the digests of a state machine and of the ``Store`` beside it."""
-    return lambda: _hash(["side store", inner(), store()])
-
-
-def replicated_digest(packed: bytes) -> bytes:
-    """Hash the serialized attributes of a ``Replicated`` object."""
-    digest = sha256(b"replicated")
-    digest.update(packed)
-    return digest.digest()
+    return lambda: hash_records(["side store", inner(), store()])
 
 
 def _comparable(result: bytes, has_models: bool) -> Any:
@@ -123,11 +84,3 @@ def _comparable(result: bytes, has_models: bool) -> Any:
     value = result[len(_ERROR_PREFIX) + fields.tell() :]
     # The arguments of an exception usually contain its message.
     return [kind, pack(None) if value.startswith(_DETAILS_PREFIX) else value]
-
-
-def _hash(records: Iterable[Any]) -> bytes:
-    """Hash one record at a time, so that the state is never serialized as a whole."""
-    digest, pack = sha256(), msgpack.Packer().pack
-    for record in records:
-        digest.update(pack(record))
-    return digest.digest()

@@ -12,12 +12,13 @@ from typing import Any, NamedTuple, TypeVar
 
 from ...log import Log
 from .. import commands, extensions
-from .._keys.locks_and_queues import DelayClock, Grant, Item, Summary
+from .._keys.locks_and_queues import DelayClock, Item, Summary
 from .._keys.store import Store
 from .._keys.table import Cells, PageLimits, SortedMap
 from .._retries.session_table import SessionState
 from ..changes import Cell, Entry, Page
 from ..domain.machine import is_machine
+from ..semaphores import Grant
 from .sessions import Sessions
 
 T = TypeVar("T")

@@ -27,14 +27,7 @@ from ...fsm import (
 from ...log import Log
 from ...runtime.logs import GuardedLogger
 from .._encoding.codec import command_error, is_applying, pack_answer, pack_refusal
-from .._encoding.outcomes import (
-    CONTAINERS,
-    Fallback,
-    answered_value,
-    comparable_answer,
-    comparable_answers,
-    comparable_typed,
-)
+from .._encoding.outcomes import CONTAINERS, Fallback, answered_value, comparable_answer, comparable_answers
 from .._keys.locks_and_queues import delay_grants
 from .._keys.store import Store
 from .._retries.call_keys import REPEAT, KnownKey
@@ -44,6 +37,7 @@ from ..domain.calls import is_typed
 from ..domain.machine import class_version, find_hook, is_machine, replace_clock, run_hook
 from ..domain.manifest import checksum
 from ..domain.manifest_checks import adopt_manifests, check_data_is_visible, check_edits
+from ..domain.outcomes import comparable_typed
 from ..domain.replicated import Replicated
 from ..domain.validated_defaults import decode_at
 from ..extensions import (

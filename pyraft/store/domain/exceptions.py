@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import Any
 
 from ...errors import CommandFailedError, ConfigError, RaftError
-from .._encoding.codec import ERROR_DETAILS, StoredError, is_library_kind, pack, pack_refusal, unpack
+from .._encoding.codec import ERROR_DETAILS, is_library_kind, pack, pack_refusal, unpack
+from ..codec import StoredError
 from .values import TypeTable, UnknownTypeError, constant_defaults, default_name, own_attributes
 
 _MAX_DETAIL_BYTES = 16 << 10

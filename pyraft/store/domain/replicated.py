@@ -17,9 +17,8 @@ from ...fsm import UpdateNeededError as UpdateNeededError
 from ...log import Log
 from ...runtime.introspection import annotated_names, assigned_attributes
 from .._encoding.codec import DIRECT_CALL, UNSUPPORTED_ASSIGNMENT
-from .._encoding.outcomes import comparable_call
+from .._encoding.digests import replicated_digest
 from .._retries.call_keys import KeyTable
-from .._sessions.digest import replicated_digest
 from .attributes import (
     attributes_with_data,
     describe_attributes,
@@ -42,6 +41,7 @@ from .machine import Bookkeeping, class_version, holder_of, local_entry, manifes
 from .manifest import Manifest
 from .manifest_checks import check_data_is_visible
 from .markers import refuse_transient_state, refuse_unless_transient
+from .outcomes import comparable_call
 from .replicated_state import (
     SUPPORTED_TYPES,
     Attributes,

@@ -8,7 +8,8 @@ import pytest
 
 from pyraft.store._keys import locks_and_queues as semaphores
 from pyraft.store._keys import table
-from pyraft.store._keys.locks_and_queues import Requester, Semaphore, SemaphoreTable
+from pyraft.store._keys.locks_and_queues import Semaphore, SemaphoreTable
+from pyraft.store.semaphores import Requester
 
 
 def listed(copies):

@@ -8,8 +8,9 @@ from itertools import islice
 from typing import Any
 
 from ....store import commands
-from ....store._keys.locks_and_queues import Requester, Summary
+from ....store._keys.locks_and_queues import Summary
 from ....store._sessions.internals import StoreInternals
+from ....store.semaphores import Requester
 from ...gateway.gateway import Gateway
 from ..listings import joined, json_list, paced, sorted_letters
 from ..messages import Request, Response, await_result, json_response

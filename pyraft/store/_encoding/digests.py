@@ -1,0 +1,31 @@
+"""The hashes behind the state digests of ``Store``, ``Sessions`` and ``Replicated``.
+
+Members of different versions compare these digests, so the hashed records are a wire format: any change makes
+a rolling upgrade look like a divergence.
+
+A digest includes the counters that enforce limits, although a restore derives them from the rest of the state.
+A wrong counter would otherwise go unnoticed until one member rejects a command that the others accept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Any
+
+import msgpack
+
+
+def replicated_digest(packed: bytes) -> bytes:
+    """Hash the serialized attributes of a ``Replicated`` object."""
+    digest = sha256(b"replicated")
+    digest.update(packed)
+    return digest.digest()
+
+
+def hash_records(records: Iterable[Any]) -> bytes:
+    """Hash one record at a time, so that the state is never serialized as a whole."""
+    digest, pack = sha256(), msgpack.Packer().pack
+    for record in records:
+        digest.update(pack(record))
+    return digest.digest()
