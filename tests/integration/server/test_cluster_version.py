@@ -93,7 +93,7 @@ def test_error_names_old_non_voters_and_members_that_are_down():
         with pytest.raises(UnsupportedProtocolError, match=advice):
             sim.wait(sim.gateway().versions.require(Features(2)))
         with pytest.raises(CommandFailedError, match=advice):
-            sim.wait(sim.gateway().apply(commands.replace("a", b"2", put_with_ttl(sim))))
+            sim.wait(sim.gateway().apply(commands.delete_prefix("a")))
 
         assert versions(sim) == {1}
 

@@ -117,7 +117,7 @@ def test_a_member_that_never_responds_delays_the_first_session_but_reorders_noth
     for name in ("_TIMEOUT", "_PLAIN_TIMEOUT"):
         monkeypatch.setattr(f"pyraft.core.coordination.session_support.{name}", 0.25)
     leader, is_over = mixed.gateways["n1"], threading.Event()
-    mixed.members["n3"].raft._node._channels[-1].rpc.handler = lambda _: is_over.wait(WAIT_TIMEOUT)
+    mixed.members["n3"].raft._node.session_support.channel.rpc.handler = lambda _: is_over.wait(WAIT_TIMEOUT)
     first, second = leader.apply(PUT, ttl=60), leader.apply(PUT)
     assert first.result(WAIT_TIMEOUT) < second.result(WAIT_TIMEOUT)
     is_over.set()

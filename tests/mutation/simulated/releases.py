@@ -43,7 +43,7 @@ MUTANTS = (
     ),
     Mutant(
         name="release-added-field-is-compared",
-        file="store/_encoding/outcomes.py",
+        file="store/domain/outcomes.py",
         before="return types.comparable(answer)",
         after="return comparable_answer(answer)",
         source="a field at its default is no divergence from a member whose code lacks the field",

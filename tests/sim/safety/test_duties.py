@@ -1,4 +1,4 @@
-"""A state machine follows the same rules however its member starts, and pyraft's requests stay on their own channels."""
+"""A state machine follows the same rules however its member starts, and pyraft's requests have their own channels."""
 
 from __future__ import annotations
 

@@ -108,11 +108,11 @@ def test_key_expires_although_all_members_keep_restarting_at_once(size):
 
 
 @pytest.mark.parametrize("trailing_logs", [0, 1000], ids=["snapshot", "log"])
-def test_member_that_missed_the_write_learns_what_is_left(trailing_logs):
+def test_member_that_missed_the_write_learns_what_is_left(trailing_logs, monkeypatch):
+    # The first commands wait for a survey, which the partition would delay.
+    monkeypatch.setattr("pyraft.store._duties.survey.PROBE_TIMEOUT", 0.05)
     with ServiceCluster(3, 1, replace(QUICK, trailing_logs=trailing_logs)) as cluster:
         behind, leader = follower(cluster), cluster.leader()
-        for _ in range(2):  # The first commands wait for a survey, which the partition would delay.
-            put(cluster, "first")
         cluster.partition([behind], [server for server in cluster.servers.values() if server is not behind])
         started = put(cluster)
         cluster.run(8)
