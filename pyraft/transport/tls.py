@@ -12,7 +12,6 @@ import ssl
 import tempfile
 from base64 import b64decode
 from calendar import timegm
-from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -248,8 +247,8 @@ def _read_bytes(file: Path) -> bytes:
 
 
 def _without_margins(pem: bytes) -> bytes:
-    """Remove the indentation of a copy from YAML, and the byte order marks of files that were joined."""
-    return re.sub(rb"(?m)^[ \t]+", b"", pem.replace(BOM_UTF8, b""))
+    """Remove the indentation of a copy from YAML, and whatever is not ASCII, such as the marks of joined files."""
+    return re.sub(rb"(?m)^[ \t]+", b"", pem.decode("ascii", "ignore").encode())
 
 
 def _reject_encrypted(key: bytes, file: Path | None = None) -> None:
