@@ -37,12 +37,6 @@ def patient_probes(monkeypatch):
 
 
 @pytest.fixture
-def hidden_sessions(monkeypatch):
-    """Start each member's duties only with its gateway, as if a wrapper hid ``Sessions``. Until then, it is silent."""
-    monkeypatch.setattr("pyraft.store._sessions.sessions.create_duties", lambda sessions, raft: None)
-
-
-@pytest.fixture
 def cli(server, capsys):
     """Run the CLI against the module's ``server``, and return its output, or its errors if ``code`` is not 0."""
 

@@ -8,7 +8,16 @@ from decimal import Decimal
 
 import pytest
 
-from pyraft import CommandFailedError, Log, NotDeliveredError, Replicated, Sessions, Store, command
+from pyraft import (
+    CommandFailedError,
+    Log,
+    NotDeliveredError,
+    RaftShutdownError,
+    Replicated,
+    Sessions,
+    Store,
+    command,
+)
 from pyraft.core.app_rpc import NoListenerError
 from pyraft.server import Gateway
 from pyraft.store import commands, encode_call, extensions, read_answer
@@ -95,6 +104,15 @@ def test_entries_of_an_own_protocol_keep_their_order_while_the_first_one_waits()
             future.result()
 
         assert [future.index for future in futures] == sorted(future.index for future in futures)
+
+
+def test_a_shutdown_fails_the_commands_that_wait_for_the_first_election():
+    with store_cluster() as cluster:
+        raft = cluster.servers["n1"].raft
+        futures = [raft.apply(commands.add("a"), forward=True) for _ in range(2)]
+        raft.shutdown().result()
+
+        assert [type(future.exception(5)) for future in futures] == [RaftShutdownError] * 2
 
 
 @pytest.mark.usefixtures("upgraded_cluster", "short_hour")

@@ -9,6 +9,8 @@ from pyraft.store import Sessions, SqliteFSM, encode_call
 from pyraft.store.versions import MAX_VERSION, raise_version
 from pyraft.testing import SimCluster
 
+pytestmark = pytest.mark.usefixtures("hidden_sessions")  # A manifest would refuse these edits at the start.
+
 CONFIG = Config(heartbeat_timeout=0.5, election_timeout=0.5, leader_lease_timeout=0.25)
 
 

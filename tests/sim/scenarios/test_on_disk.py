@@ -165,6 +165,10 @@ def test_command_counts_once_and_its_retry_gets_the_first_result(step, side, pow
     with SimCluster(1, 3, fsm=lambda: Sessions(Ledger()), config=CHECKPOINTS) as cluster:
         server, names = cluster.servers["n1"], [b"%d" % number for number in range(1, 13)]
         session = read_answer(cluster.apply(Log(extensions=open_session(600))))
+        cluster.run_until(
+            lambda: server.fsm.cluster_version > 1
+        )  # That entry must not be the one that crashes.
+        server.raft.barrier().result(5)
         commands = [Log(data=name, extensions=do(session, int(name), 1)) for name in names]
         cluster.crash_at(server, f"{side} {step}", times=2, power_loss=power_loss)
         sent = 0

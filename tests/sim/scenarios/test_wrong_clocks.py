@@ -101,6 +101,7 @@ def test_time_is_set_to_the_latest_clock():
 
 
 @pytest.mark.parametrize(("version", "error"), [(CLOCK_RESETS - 1, 0), (CLOCK_RESETS, 1)])
+@pytest.mark.usefixtures("hidden_sessions")
 def test_entry_needs_the_cluster_version_and_the_current_time(version, error):
     with serve(version=version) as (cluster, now):
         stuck = move_ahead(cluster, now, HOUR)
