@@ -39,7 +39,7 @@ class Turns:
         The turn lasts until ``future`` is done.
 
         Raises:
-            NotAppliedError: Too many updates of ``key`` are waiting.
+            NotAppliedError: Too many updates of ``key`` are waiting, or ``start`` has raised it at once.
         """
         with self._lock:
             if (waiters := self._waiting.get(key)) is not None:
@@ -53,7 +53,11 @@ class Turns:
                 )
                 return
             self._waiting[key] = OrderedDict()
-        future.run_step(start)
+        try:
+            start()
+        except BaseException:
+            self._on_done(key)
+            raise
         future.add_waker(partial(self._on_done, key))
 
     def _on_done(self, key: str) -> None:

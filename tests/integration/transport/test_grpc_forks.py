@@ -37,7 +37,7 @@ def test_a_child_that_outlives_the_server_keeps_neither_its_port_nor_its_connect
     program = """
 import time
 host, port = sys.argv[1:]
-transport = GrpcTransport(f"{host}:{port}", f"127.0.0.1:{port}")
+transport = GrpcTransport(f"{host}:{port}", f"127.0.0.1:{port}", tls=False)
 transport.serve(object())
 caller = socket.create_connection(("127.0.0.1", port), timeout=20)
 caller.recv(1)  # The server has accepted the connection.
