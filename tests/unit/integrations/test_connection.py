@@ -7,7 +7,7 @@ import pytest
 from pyraft import ConfigError
 from pyraft.integrations import CONNECTION_OPTIONS, Connection, check_options, parse_seconds
 
-SERVERS = "db1.invalid:7100"
+SERVERS = "http://db1.invalid:7100"  # Without the scheme, a token would need TLS.
 
 
 @pytest.mark.parametrize(
