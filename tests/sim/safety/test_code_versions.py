@@ -96,6 +96,7 @@ def test_members_report_only_a_result_that_differs(base, way):
 
 @WAYS
 @pytest.mark.parametrize("base", [Single, Batching])
+@pytest.mark.usefixtures("hidden_sessions")  # The entry that raises the version would shift the indexes.
 def test_a_changed_replay_does_not_start_and_the_previous_code_repairs_it(base, way, monkeypatch):
     monkeypatch.setattr(
         ShutdownChecker, "check_failure", lambda *_: None

@@ -211,6 +211,7 @@ def test_a_session_applies_commands_once_and_in_order_when_a_new_leader_gets_ret
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("source", ["leader", "entries", "store", "leader's snapshot"])
 @pytest.mark.parametrize("count", [2, 65])  # A batch reports its progress after 64 entries.
+@pytest.mark.usefixtures("hidden_sessions")  # The entry that raises the version would shift the indexes.
 def test_a_wait_for_an_index_or_a_state_ends_and_sees_every_write_up_to_it(count, source, kind):
     def wait(way, number):
         if way == "until":

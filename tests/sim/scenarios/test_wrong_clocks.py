@@ -62,6 +62,7 @@ def move_ahead(cluster, now, seconds):
 
 @pytest.mark.parametrize("cls", [InMemory, InSqlite])
 @pytest.mark.parametrize(("ahead", "has_snapshot"), [(HOUR, False), (720 * HOUR, True)])
+@pytest.mark.usefixtures("hidden_sessions")  # The duties would set the time back before it is reported.
 def test_time_in_the_future_is_reported_and_set_back_for_good(cls, ahead, has_snapshot):
     with serve(cls) as (cluster, now):
         start = now()
