@@ -256,6 +256,7 @@ WAYS = [installed_snapshot, user_restore, rejected_restore, partial_restore, mig
         (clock_reset, OnDisk),
     ],
 )
+@pytest.mark.usefixtures("hidden_sessions")  # The duties would revise the manifests that the test plants.
 def test_every_kind_of_state_survives_a_restart(way, kind, tmp_path):
     with closing(Pair(tmp_path, kind)) as pair:
         pair.restart()
