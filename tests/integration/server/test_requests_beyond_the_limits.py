@@ -123,6 +123,8 @@ def test_a_retry_is_not_rejected_if_the_previous_leader_has_logged_the_command(i
         session = read_answer(old.raft.apply_log(Log(extensions=extensions.open_session(600.0))).result(5))
         others = [server for server in cluster.servers.values() if server is not old]
         gateways = {one.id: Gateway(one.raft, one.fsm, runtime=one.raft._runtime) for one in others}
+        # Otherwise, the command would wait behind the entry that raises the version.
+        cluster.run_until(lambda: all(one.fsm.cluster_version > 1 for one in cluster.servers.values()))
         cluster.run(1)
         for server in others:
             cluster.network.slow(server.address, old.address, 1.0)  # The old leader cannot commit.
