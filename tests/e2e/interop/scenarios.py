@@ -60,7 +60,7 @@ def read_index_needs_a_python_leader(cluster: Cluster) -> None:
 
     eventually(is_rejected, "the read index request fails under a Go leader")
     error = python.request("forward")
-    assert error.startswith("NotAppliedError") and "hashicorp/raft does not support it" in error, error
+    assert error.startswith("NotAppliedError") and "raft does not support forwarding" in error, error
     cluster.lead(python)
     cluster.write(1)
     eventually(lambda: done(python, "read_index"), "the Python leader returns a read index")
