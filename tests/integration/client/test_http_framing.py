@@ -8,7 +8,6 @@ from contextlib import closing, contextmanager, suppress
 
 import pytest
 
-from pyraft.client.http import transport as transport_module
 from pyraft.client.http.connection import Connection, FramingError
 from pyraft.client.http.transport import Endpoint, HttpRequest, SocketTransport
 from pyraft.errors import NotDeliveredError, TransportError
@@ -177,11 +176,11 @@ def test_a_request_waits_for_its_entire_timeout():
         assert now() - started >= 0.2
 
 
-def test_an_oversized_response_leaves_the_outcome_unknown(monkeypatch):
-    monkeypatch.setattr(transport_module, "_MAX_RESPONSE_BYTES", 4)
+def test_an_oversized_response_leaves_the_outcome_unknown():
+    assert GET.max_response_bytes == 64 << 20
     with serving(lambda sock: sock.sendall(HELLO)) as (transport, endpoint, _):
         with pytest.raises(TransportError, match="exceeds 4 bytes") as info:
-            transport.request(endpoint, GET, WAIT)
+            transport.request(endpoint, HttpRequest("GET", "/", max_response_bytes=4), WAIT)
         assert not isinstance(info.value, NotDeliveredError)
 
 
