@@ -51,7 +51,7 @@ def test_the_slow_part_leaves_out_exactly_what_make_check_runs(tmp_path):
             file.write(SAMPLE.format(name=name or "test_plain"))
     dry_run = ["make", "--dry-run", "check"]
     commands = subprocess.check_output(dry_run, cwd=PROJECT, env={"PATH": os.environ["PATH"]}, text=True)
-    (arguments,) = re.findall(r"-m pytest -q (.*test_signatures\.py.*)", commands)
+    (arguments,) = re.findall(r"-m pytest -q (.*test_documented_names\.py.*)", commands)
 
     checked, slow = collected(tmp_path, *shlex.split(arguments)), collected(tmp_path, "--part=slow")
 
