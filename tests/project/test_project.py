@@ -103,6 +103,13 @@ def test_missing_python_error_says_what_to_do(tmp_path):
     assert not (tmp_path / "new").exists()
 
 
+@pytest.fixture
+def with_pip(monkeypatch):
+    """Ignore the caller's choice of uv, which rejects a fake Python."""
+    monkeypatch.delenv("INSTALL_WITH_UV", raising=False)
+
+
+@pytest.mark.usefixtures("with_pip")
 def test_demo_installs_runtime_dependencies_and_default_installs_dev_extra(tmp_path):
     """Uses a fake Python that only records the pip commands."""
     script = 'case "$*" in *"pip install"*) echo "$*" >>"${0%/*}/../asked"; echo "Collecting this>=1";; esac'
@@ -123,6 +130,7 @@ def test_demo_installs_runtime_dependencies_and_default_installs_dev_extra(tmp_p
     assert again.stdout == ""
 
 
+@pytest.mark.usefixtures("with_pip")
 def test_lowest_environment_pins_every_runtime_dependency_to_its_minimum(tmp_path):
     program(tmp_path / "bin" / "python", 'case "$*" in *"pip install"*) echo "$*" >"${0%/*}/../asked";; esac')
     tool = [sys.executable, str(PROJECT / "tools" / "make_env.py"), str(tmp_path), "lowest"]
@@ -136,6 +144,7 @@ def test_lowest_environment_pins_every_runtime_dependency_to_its_minimum(tmp_pat
     assert pinned <= set((tmp_path / "asked").read_text().split())
 
 
+@pytest.mark.usefixtures("with_pip")
 def test_failed_setup_shows_pip_output_and_is_retried(tmp_path):
     program(
         tmp_path / "bin" / "python",
