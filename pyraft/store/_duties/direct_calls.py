@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
@@ -35,14 +34,15 @@ _DISABLED = (
     "the first call of a SqliteFSM needs a cluster version, which the leader enables once every member has "
     "Sessions and responds. Nothing was changed. Start, move or upgrade the other members"
 )
-_SMALL_QUEUE = 64
-"""Behind this many calls, a caller waits if it may. The thread that releases them cannot wait for space."""
+_OVERHEAD_BYTES = 256
+"""What a queue may count for a call beyond its data, including the extensions that pyraft adds."""
 
 
 class _Waiting(NamedTuple):
     data: bytes
     arrived_at: float
     timeout: float | None
+    is_forwarded: bool
     deadline: float  # Only the timeout of a forwarded call covers the whole operation.
     future: RaftFuture[Any]
     submit: Callable[[bytes, float | None], None]
@@ -55,14 +55,15 @@ class DirectCalls:
         self, raft: Raft, sessions: Sessions, requirements: CommandRequirements, runtime: Runtime
     ) -> None:
         self._raft = raft
-        self._guard_with = RaftInternals(raft).guard_proposals
+        self._internals = RaftInternals(raft)
         self._sessions = sessions
         self._requirements = requirements
         self._runtime = runtime
         self._lock = runtime.lock()
         self._waiting: deque[_Waiting] = deque()
+        self._waiting_bytes = 0
         # Whoever removes a call's entry decides its outcome, so a call that has expired is never submitted.
-        self._deadlines: dict[RaftFuture[Any], float] = {}
+        self._unclaimed: dict[RaftFuture[Any], _Waiting] = {}
         self._drained: RaftFuture[None] = RaftFuture(runtime)
         self._is_parked = False  # Whether the first call waits for the cluster version, which ``tick`` polls.
         self._is_stopped = False
@@ -78,38 +79,58 @@ class DirectCalls:
         """Call ``submit`` with the data and the remaining timeout, now or later, or fail ``future``. Thread-safe."""
         now = self._runtime.now()
         deadline = now + timeout if is_forwarded and timeout is not None else inf
-        capacity = self._raft.config.max_proposals
-        if len(self._waiting) >= min(_SMALL_QUEUE, capacity):
-            with suppress(TimeoutError, WouldDeadlockError):
-                self._drained.result(timeout)
-        if not (self._waiting or self._requirements.is_new(data) or self._is_disabled(data)):
-            submit(data, self._remaining(timeout, deadline))
-        elif len(self._waiting) >= capacity:
-            future.try_set_exception(
-                EnqueueTimeoutError(
-                    "too many calls wait for a check of the members' code. Nothing was changed"
-                )
-            )
+        if self._waiting:
+            ends_at = inf if timeout is None else now + timeout
+            if not self._wait_for_space(is_forwarded, ends_at):
+                text = "too many calls wait for a check of the members' code. Nothing was changed"
+                future.try_set_exception(EnqueueTimeoutError(text))
+                return
+            timeout = self._remaining(None, ends_at)
+        if self._waiting or self._requirements.is_new(data) or self._is_disabled(data):
+            self._put(_Waiting(data, now, timeout, is_forwarded, deadline, future, submit))
         else:
-            self._put(_Waiting(data, now, timeout, deadline, future, submit))
+            submit(data, self._remaining(timeout, deadline))
+
+    def _wait_for_space(self, is_forwarded: bool, ends_at: float) -> bool:
+        """Return whether a call fits behind the waiting ones by ``ends_at``, or at once if this thread may not block.
+
+        They count toward the queue that they will enter, because the thread that releases them cannot wait for space.
+        """
+        while True:
+            with self._lock:
+                count, size, drained = len(self._waiting), self._waiting_bytes, self._drained
+            if not count or self._internals.has_space_behind(count, size, is_forwarded):
+                return True
+            try:
+                drained.result(self._remaining(None, ends_at))
+            except (TimeoutError, WouldDeadlockError):
+                return False
 
     def tick(self) -> None:
-        """Fail the waiting calls whose timeout has expired, and release those that the cluster version now allows."""
-        now = self._runtime.now()
+        """Fail the calls that may not wait any longer, and release those that the cluster version now allows."""
         with self._lock:
-            late = [future for future, deadline in self._deadlines.items() if deadline <= now]
             is_parked, self._is_parked = self._is_parked, False
             if not self._waiting and self._requirements.has_nothing_to_check:
-                self._guard_with(None)  # Commands then cost no more than without ``Sessions``.
-        text = (
-            self._why_disabled()
-            if is_parked
-            else "timed out waiting for a check of the members' code. Nothing was changed"
-        )
-        for future in filter(self._claim, late):
-            future.try_set_exception(NotAppliedError(text))
+                self._internals.guard_proposals(None)  # Commands then cost no more than without ``Sessions``.
+        self._expire(is_parked)
         if is_parked:
             self._release(0, None)
+
+    def _expire(self, is_parked: bool) -> None:
+        """Fail the calls whose timeout has expired, and those that needed this server to remain the leader."""
+        with self._lock:
+            calls = list(self._unclaimed.values())
+        now, is_leader = self._runtime.now(), self._raft.state is RaftState.LEADER
+        text = (
+            self._why_disabled()
+            if is_parked or self._raft.leader_id is None
+            else "timed out waiting for a check of the members' code. Nothing was changed"
+        )
+        for call in calls:
+            if call.deadline <= now and self._claim(call.future):
+                call.future.try_set_exception(NotAppliedError(text))
+            elif not (call.is_forwarded or is_leader) and self._claim(call.future):
+                call.future.try_set_exception(self._internals.rejection_error())
 
     def stop(self) -> None:
         """Fail the calls that would wait for another ``tick``."""
@@ -140,16 +161,18 @@ class DirectCalls:
 
     def _claim(self, future: RaftFuture[Any]) -> bool:
         with self._lock:
-            return self._deadlines.pop(future, None) is not None
+            return self._unclaimed.pop(future, None) is not None
 
     def _remaining(self, timeout: float | None, deadline: float) -> float | None:
         return timeout if deadline == inf else max(0.0, deadline - self._runtime.now())
 
     def _put(self, call: _Waiting) -> None:
         with self._lock:
-            self._guard_with(self)  # If ``tick`` has just removed this gate, the next command would overtake.
+            # If ``tick`` has just removed this gate, the next command would overtake.
+            self._internals.guard_proposals(self)
             self._waiting.append(call)
-            self._deadlines[call.future] = call.deadline
+            self._waiting_bytes += len(call.data) + _OVERHEAD_BYTES
+            self._unclaimed[call.future] = call
             if len(self._waiting) > 1:
                 return
             self._drained = RaftFuture(self._runtime)
@@ -161,6 +184,8 @@ class DirectCalls:
 
     def _release(self, checked: int, check: Any) -> None:
         """Submit the waiting calls in order. The future ``check`` has the refusals of the first ``checked``."""
+        if check is not None and isinstance(check.exception(), ReadTimeoutError):
+            self._expire(False)  # A command that hangs in the state machine can hold up ``tick``.
         while True:
             call = self._waiting[0]  # It stays, or a new call would overtake it.
             if not call.future.done() and self._is_disabled(call.data) and self._park(call):
@@ -192,6 +217,7 @@ class DirectCalls:
             checked -= 1
             with self._lock:
                 self._waiting.popleft()
+                self._waiting_bytes -= len(call.data) + _OVERHEAD_BYTES
                 drained = None if self._waiting else self._drained
             if drained is not None:
                 drained.try_set_result(None)

@@ -10,8 +10,12 @@ import pytest
 
 from pyraft import (
     CommandFailedError,
+    Config,
+    EnqueueTimeoutError,
     Log,
+    NotAppliedError,
     NotDeliveredError,
+    NotLeaderError,
     RaftShutdownError,
     Replicated,
     Sessions,
@@ -63,8 +67,8 @@ def gateways(servers):
             gateway.close()
 
 
-def store_cluster():
-    return SimCluster(3, 1, fsm=lambda: Sessions(Store()))
+def store_cluster(**options):
+    return SimCluster(3, 1, fsm=lambda: Sessions(Store()), **options)
 
 
 def versions(cluster):
@@ -113,6 +117,52 @@ def test_a_shutdown_fails_the_commands_that_wait_for_the_first_election():
         raft.shutdown().result()
 
         assert [type(future.exception(5)) for future in futures] == [RaftShutdownError] * 2
+
+
+def test_apply_does_not_block_while_commands_wait_for_the_first_election():
+    with store_cluster() as cluster:
+        raft, started_at = cluster.servers["n1"].raft, cluster.now
+        futures = [raft.apply(commands.add("a"), forward=True) for _ in range(200)]
+        assert cluster.now == started_at
+
+        assert [future.result(30) for future in futures] == list(range(1, 201))
+
+
+SMALL_QUEUES = [{"max_proposals": 4}, {"max_proposal_bytes": 4000, "max_command_bytes": 2000}]
+
+
+@pytest.mark.parametrize("limits", SMALL_QUEUES)
+def test_a_full_queue_blocks_apply_only_for_its_timeout_without_a_leader(limits):
+    with store_cluster(config=Config(**limits)) as cluster:
+        for id in "n2", "n3":
+            cluster.crash(cluster.servers[id])
+        raft, data, started_at = cluster.servers["n1"].raft, commands.add("a" * 1000), cluster.now
+        waiting = [raft.apply(data, timeout, forward=True) for timeout in (None, 2, None, None)]
+
+        assert isinstance(raft.apply(data, 1, forward=True).exception(0), EnqueueTimeoutError)
+        assert cluster.now - started_at == pytest.approx(1, abs=0.1)
+        assert isinstance(waiting[1].exception(1.5), NotAppliedError)
+        assert all(isinstance(future.exception(31), NotAppliedError) for future in waiting)
+
+
+@pytest.mark.parametrize("limits", SMALL_QUEUES)
+def test_more_commands_than_the_queue_holds_outlast_the_first_election(limits):
+    with store_cluster(config=Config(**limits)) as cluster:
+        raft = cluster.servers["n1"].raft
+        futures = [raft.apply(commands.add("a" * 1000), forward=True) for _ in range(20)]
+
+        assert [future.result(30) for future in futures] == list(range(1, 21))
+
+
+@pytest.mark.usefixtures("upgraded_cluster")
+def test_a_leader_that_loses_its_quorum_rejects_the_commands_that_wait():
+    with store_cluster() as cluster:
+        leader = cluster.leader()
+        cluster.partition(leader)
+        futures = [leader.raft.apply(commands.add("a")), leader.raft.barrier()]
+        cluster.run_until(lambda: leader.raft.leader_id is None)
+
+        assert [type(future.exception(0.5)) for future in futures] == [NotLeaderError] * 2
 
 
 @pytest.mark.usefixtures("upgraded_cluster", "short_hour")
