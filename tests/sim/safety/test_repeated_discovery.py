@@ -94,7 +94,7 @@ def test_peer_that_stays_down_is_asked_less_often_and_logged_with_its_latest_err
     cluster.network.call_filter = fail
     cluster.run(4)
     assert len(requests) <= 2 * (4 / cluster.config.election_timeout + 1)
-    assert "already exists (no route to host; no route to host)" in caplog.text
+    assert "already exists (n2 at n2:7000: no route to host; n3 at n3:7000: no route to host)" in caplog.text
 
 
 def test_corrected_list_is_no_longer_reported(empty):
