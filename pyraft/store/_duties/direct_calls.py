@@ -79,17 +79,24 @@ class DirectCalls:
         """Call ``submit`` with the data and the remaining timeout, now or later, or fail ``future``. Thread-safe."""
         now = self._runtime.now()
         deadline = now + timeout if is_forwarded and timeout is not None else inf
-        if self._waiting:
-            ends_at = inf if timeout is None else now + timeout
-            if not self._wait_for_space(is_forwarded, ends_at):
-                text = "too many calls wait for a check of the members' code. Nothing was changed"
-                future.try_set_exception(EnqueueTimeoutError(text))
+        ends_at = inf if timeout is None else now + timeout
+        while True:
+            if self._waiting:
+                if not self._wait_for_space(is_forwarded, ends_at):
+                    text = "too many calls wait for a check of the members' code. Nothing was changed"
+                    future.try_set_exception(EnqueueTimeoutError(text))
+                    return
+                timeout = self._remaining(None, ends_at)
+            if not (self._waiting or self._requirements.is_new(data) or self._is_disabled(data)):
+                submit(data, self._remaining(timeout, deadline))
                 return
-            timeout = self._remaining(None, ends_at)
-        if self._waiting or self._requirements.is_new(data) or self._is_disabled(data):
-            self._put(_Waiting(data, now, timeout, is_forwarded, deadline, future, submit))
-        else:
-            submit(data, self._remaining(timeout, deadline))
+            if self._try_put(_Waiting(data, now, timeout, is_forwarded, deadline, future, submit)):
+                return
+
+    def _has_space(self, is_forwarded: bool) -> bool:
+        """Return whether a call fits behind the waiting ones. The caller holds the lock."""
+        count = len(self._waiting)
+        return not count or self._internals.has_space_behind(count, self._waiting_bytes, is_forwarded)
 
     def _wait_for_space(self, is_forwarded: bool, ends_at: float) -> bool:
         """Return whether a call fits behind the waiting ones by ``ends_at``, or at once if this thread may not block.
@@ -98,9 +105,9 @@ class DirectCalls:
         """
         while True:
             with self._lock:
-                count, size, drained = len(self._waiting), self._waiting_bytes, self._drained
-            if not count or self._internals.has_space_behind(count, size, is_forwarded):
-                return True
+                if self._has_space(is_forwarded):
+                    return True
+                drained = self._drained
             try:
                 drained.result(self._remaining(None, ends_at))
             except (TimeoutError, WouldDeadlockError):
@@ -166,17 +173,21 @@ class DirectCalls:
     def _remaining(self, timeout: float | None, deadline: float) -> float | None:
         return timeout if deadline == inf else max(0.0, deadline - self._runtime.now())
 
-    def _put(self, call: _Waiting) -> None:
+    def _try_put(self, call: _Waiting) -> bool:
+        """Add ``call`` to the waiting ones, or return False if another thread has just taken the last space."""
         with self._lock:
+            if not self._has_space(call.is_forwarded):
+                return False
             # If ``tick`` has just removed this gate, the next command would overtake.
             self._internals.guard_proposals(self)
             self._waiting.append(call)
             self._waiting_bytes += len(call.data) + _OVERHEAD_BYTES
             self._unclaimed[call.future] = call
             if len(self._waiting) > 1:
-                return
+                return True
             self._drained = RaftFuture(self._runtime)
         self._release(0, None)
+        return True
 
     def _may_wait(self, call: _Waiting) -> bool:
         has_no_hope = call.deadline == inf and self._raft.leader_id is None
