@@ -21,7 +21,14 @@ from tests.support.ports import free_ports
 from tests.support.project import environment
 from tests.support.scripted_http import Mock
 
-STATUS = {"healthy": False, "members": [], "headline": "nobody leads", "wrong": ["a", "b"]}
+STATUS = {
+    "healthy": False,
+    "leader": None,
+    "failure_tolerance": 0,
+    "members": [],
+    "headline": "nobody leads",
+    "wrong": ["a", "b"],
+}
 
 
 def broken_pipe():
