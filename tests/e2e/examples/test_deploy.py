@@ -402,6 +402,9 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
     try:
         first, last = addresses
         start(first)
+        eventually(lambda: send(addresses[first], clients, "GET", "/v1/health") is not None, "the pod is up")
+        init = [program, "init", tmp_path / first / "data"]
+        subprocess.run(init, env=environment(), timeout=WAIT_TIMEOUT, check=True)
         key = "/v1/keys/color"
         eventually(
             lambda: send(addresses[first], clients, "PUT", key, b"red") is not None,
