@@ -28,7 +28,7 @@ class OldOrders(FSM):
 
 
 def test_documented_class_continues_from_the_old_snapshot_and_log(tmp_path):
-    code, _ = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    (code,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     names = {}
     exec(code, names)
     address = f"127.0.0.1:{free_ports(1)[0]}"
