@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -43,7 +44,7 @@ def spawn(site, request):
     return start
 
 
-def test_ctrl_c_and_an_edited_rule_in_development(site, spawn):
+def test_ctrl_c_and_an_edited_rule_in_development(site, spawn, capfd):
     member, clients = free_addresses(2)
     script = DEVELOP.replace("127.0.0.1:7000", member).replace("127.0.0.1:7100", clients)
     script = script.replace("pyraft serve", "exec python -m pyraft serve")
@@ -53,10 +54,13 @@ def test_ctrl_c_and_an_edited_rule_in_development(site, spawn):
         process.send_signal(signal.SIGINT)
         process.wait(WAIT_TIMEOUT)
         edit(Path("seats.py"), "return len(", "return 10 * len(")
-        spawn(script)
+        assert spawn(script).wait(WAIT_TIMEOUT) != 0
+        assert "the source of 'hold' has changed" in capfd.readouterr().err
 
-        assert site.submit(1, key, site.seats.Seats.hold, "a1", "ann") == 1
-        assert site.submit(1, uuid4(), site.seats.Seats.hold, "a2", "ann") == 20
+    shutil.rmtree("dev-data")
+    spawn(script)
+    with Client(clients, timeout=WAIT_TIMEOUT) as site.cluster.client:
+        assert site.submit(1, uuid4(), site.seats.Seats.hold, "a1", "ann") == 10
 
 
 GEVENT_WORKER = """
