@@ -344,14 +344,10 @@ _CHANGE_MEMBERS: tuple[type[Fault], ...] = (
     *membership.MEMBERSHIP_FAULTS,
 )
 _LOSE_DISKS: tuple[type[Fault], ...] = (disk.LostDisk, disk.DamagedSnapshot)
-"""Faults that are never combined with membership changes, for three reasons.
+"""Faults that are never combined with membership changes, because the cluster could wait for an operator.
 
-First, a cluster that has shrunk to two voters needs both. Second, a wiped server (see
-docs/design/elections-and-empty-disks.md) queries the voters in its initial configuration and in the
-configurations that those voters report. While a change is uncommitted, the leader may be a new voter that
-none of those voters knows, so no peer reports what the wiped server had acknowledged to that leader. Third, a
-wiped server waits indefinitely for a peer that was removed permanently, until the operator corrects its
-initial configuration. Operators therefore must not replace a disk during a membership change.
+A cluster that has shrunk to two voters needs both. A wiped server also waits for a peer that was removed
+permanently, until the operator corrects its initial configuration.
 """
 
 
