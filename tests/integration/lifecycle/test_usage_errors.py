@@ -63,7 +63,7 @@ def test_apply_checks_the_command_then_the_server_then_the_timeout(tmp_path):
 
 @pytest.mark.parametrize("forward", [False, True])
 def test_size_limit_applies_to_a_command_that_the_guard_has_rewritten(tmp_path, forward):
-    def lengthen(data, extensions, timeout, forward, future, submit):
+    def lengthen(data, timeout, forward, future, submit):
         submit(data + b"x", timeout)
 
     with open_alone(tmp_path, config=config(SINGLE_SERVER_TIMEOUT, max_command_bytes=1024)) as raft:
