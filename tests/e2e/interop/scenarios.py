@@ -219,6 +219,7 @@ def snapshot_contradicts_the_log(cluster: Cluster, old: Member, new: Member) -> 
     The servers must be configured with ``trailing_logs=0``.
     """
     others = [member for member in cluster.running() if member is not old]
+    cluster.converge()  # A member that has not received the first entry cannot elect a successor.
     append_while_partitioned(cluster, old, 100)
     cluster.lead(new, among=others)
     cluster.write(30, among=others)

@@ -33,6 +33,9 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
     if not others or not cluster.checker.can_lose_disk() or (is_joining and _has_stale_voter(stage)):
         return
     victim = others.pop(rng.randrange(len(others)))
+    is_known = any(victim.id in cluster.checker.seen(id).generations for id in cluster.servers)
+    if is_known and any(each._skips_admission for each in cluster.servers.values() if each is not victim):
+        return  # such a leader admits nobody, so the victim's generation would stay superseded
     if others and rng.random() < 0.3 and not _leave_behind(stage, leader, rng.choice(others)):
         return  # a joining server cannot know which uncommitted entries it has acknowledged
     is_lost_first = not is_joining and rng.random() < 0.25
@@ -41,7 +44,6 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
         _send_outdated_snapshot(stage, leader, victim)
     cluster.wipe(victim, joining=is_joining)
     # Under the previous release, or a transport without application requests, only the catch-up target protects.
-    is_known = any(victim.id in cluster.checker.seen(id).generations for id in cluster.servers)
     victim._skips_admission = not is_known and cluster.scheduler.random("admissions").random() < 0.7
     if is_lost_first:
         stage.take_down(leader, rng.choice(TOTAL_OUTAGES))
