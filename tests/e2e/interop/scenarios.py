@@ -101,6 +101,11 @@ def append_while_partitioned(cluster: Cluster, old: Member, count: int) -> None:
         cluster.links.heal()
         cluster.lead(old)
         agreed = cluster.converge()["last_index"]
+        # Without commands, an empty member converges too, but it could not elect a successor.
+        eventually(
+            lambda: all(member.status()["last_index"] >= agreed for member in cluster.running()),
+            "all members have the leader's entries",
+        )
         cluster.links.partition(old.id)
         error = old.send("write", count=count, prefix="x-").exception(TIMEOUT)
         assert isinstance(error, OperationError)
@@ -219,7 +224,6 @@ def snapshot_contradicts_the_log(cluster: Cluster, old: Member, new: Member) -> 
     The servers must be configured with ``trailing_logs=0``.
     """
     others = [member for member in cluster.running() if member is not old]
-    cluster.converge()  # A member that has not received the first entry cannot elect a successor.
     append_while_partitioned(cluster, old, 100)
     cluster.lead(new, among=others)
     cluster.write(30, among=others)
