@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -134,9 +133,6 @@ class BaseCluster:
         check_seconds("seconds", seconds)
         self._check_open()
         started = perf_counter()
-        gc_was_enabled = gc.isenabled()
-        # Collection timing depends on what the process did earlier, which would break determinism.
-        gc.disable()
         try:
             with one_cpu():
                 self.scheduler.sleep(seconds)
@@ -145,8 +141,6 @@ class BaseCluster:
             raise
         finally:
             self.real_seconds += perf_counter() - started
-            if gc_was_enabled:
-                gc.enable()
 
     def run_until(self, condition: Callable[[], Any], timeout: float = 30.0) -> None:
         """Advance the simulation until ``condition()`` is true.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Container, Sequence
 from functools import partial
 from itertools import count
@@ -17,6 +16,7 @@ from ...store import Store
 from ..cluster import Fault, SimCluster
 from ..liveness.final import FinalChecks
 from ..liveness.lasting import LastingFaultCheck
+from ..sim.determinism import collection_paused
 from ..sim.server import SimServer
 from ..sim.violation import Violation
 from .actors import EXPECTED_ERRORS, ROLES, Actor, Registrant, Watcher, as_keys
@@ -122,15 +122,10 @@ class ServiceCluster(SimCluster):
     # -- final checks ------------------------------------------------------------------------------
 
     def _run_final_checks(self, checks: FinalChecks, liveness: float) -> None:
-        gc_was_enabled = gc.isenabled()
-        gc.disable()  # The client has finalizers, so the timing of a collection would change the run.
-        try:
+        with collection_paused():  # The client's finalizers would change the run, even between steps.
             self.stop_faults()
             checks.check_liveness(liveness)
             self._check_service(checks, liveness)
-        finally:
-            if gc_was_enabled:
-                gc.enable()
 
     def _check_service(self, checks: FinalChecks, liveness: float) -> None:
         self._expect("the store was not enabled", liveness, self.is_store_enabled)

@@ -15,6 +15,7 @@ states catches a nondeterministic state machine.
 from __future__ import annotations
 
 import _thread
+import gc
 import os
 import queue
 import random
@@ -305,3 +306,18 @@ def _revert_patches(patches: Iterable[_Patch]) -> None:
     for owner, name, original, guard in patches:
         if getattr(owner, name, None) is guard:
             setattr(owner, name, original)
+
+
+@contextmanager
+def collection_paused() -> Iterator[None]:
+    """Pause the garbage collector, whose timing depends on what the process did earlier.
+
+    A finalizer that ran on a task would take steps, and so change the run.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()

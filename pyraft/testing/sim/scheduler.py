@@ -22,7 +22,7 @@ from sys import gettrace, settrace
 from threading import get_ident
 from typing import Any
 
-from .determinism import find_imported_names, install_guards, remove_guards
+from .determinism import collection_paused, find_imported_names, install_guards, remove_guards
 from .line_preemption import IS_TRACED, line_preemption
 from .locks import ApplicationLock
 from .policies import Policy, RandomPolicy
@@ -397,7 +397,8 @@ class Scheduler:
         install_guards(imported_names)
         try:
             next_task.times_scheduled += 1
-            self._yield_from_driver(next_task)
+            with collection_paused():
+                self._yield_from_driver(next_task)
         finally:
             remove_guards(imported_names)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
@@ -60,6 +61,17 @@ def test_two_runs_in_one_process_have_the_same_trace():
     assert len(events) > 10
     # Compared event by event, so that a failure shows where the runs diverge.
     assert list(map(str, trace(11))) == list(map(str, events))
+
+
+def test_no_garbage_is_collected_on_a_task_however_the_driver_waits():
+    seen = []
+    with SimCluster(3, 1) as cluster:
+        cluster.scheduler.spawn("joined", lambda: seen.append(gc.isenabled())).join()
+        cluster.scheduler.spawn("run", lambda: seen.append(gc.isenabled()))
+        cluster.run(0.01)
+        assert gc.isenabled()
+
+    assert seen == [False, False]
 
 
 def test_runs_under_two_hash_seeds_are_equal():
