@@ -27,12 +27,17 @@ class DigestFile(Protocol):
 
 
 class StateHash(NamedTuple):
-    """The hash of the application's state after one log entry."""
+    """The hash of the application's state after one log entry.
+
+    Attributes:
+        is_bare: Whether a built-in state machine ran without ``Sessions``. Only the hash at a stop records this.
+    """
 
     at: int
     entry_id: int
     schema: str
     digest: str
+    is_bare: bool = False
 
     @classmethod
     def after(cls, log: Log, schema: str, digest: bytes) -> StateHash:
@@ -52,7 +57,7 @@ class RecordedStates:
         is_enabled: Whether hashes are recorded and compared for this state machine.
         verified: The latest digest that another member has confirmed.
         stopped: The hash at the latest clean stop. Nothing has shown that it is reproducible, so it only counts
-            together with a difference in the outcomes.
+            together with a difference in the outcomes, or after a move to ``Sessions``.
         refusal: Why an earlier replay was refused, or "". A snapshot may since have hidden the difference.
     """
 
@@ -60,6 +65,7 @@ class RecordedStates:
         self, capabilities: Capabilities, status: ThreadStatus, file: DigestFile | None, is_read_only: bool
     ) -> None:
         self._capabilities = capabilities
+        self._has_sessions = capabilities.create_duties is not None
         self._status = status
         self._file = None if is_read_only else file
         is_replayed = capabilities.has_stable_digest or capabilities.code_version is not None
@@ -68,6 +74,17 @@ class RecordedStates:
         if self.verified is not None and capabilities.find_digest() is None:
             # A release without a digest is the documented step between two ways to compute it.
             self.save(None, None, self.refusal)
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether ``Sessions`` was added since the latest clean stop. It gives unmarked entries older rules."""
+        return self.stopped is not None and self.stopped.is_bare and self._has_sessions
+
+    def save_stop(self, log: Log) -> None:
+        """Record the hash of the current state, which is the final one after ``log``."""
+        if current := self.hash_after(log):
+            is_bare = self._capabilities.has_stable_digest and not self._has_sessions
+            self.save(self.verified, current._replace(is_bare=is_bare), "")
 
     def hash_after(self, log: Log) -> StateHash | None:
         """Hash the current state, which is the one after ``log``. Return None if the application's code fails."""
@@ -90,7 +107,9 @@ class RecordedStates:
         if recorded is None or not self.is_enabled or recorded[:2] != (log.index, entry_id_of(log)):
             return None
         current = self.hash_after(log)
-        return None if current is None or current.schema != recorded.schema else current == recorded
+        if current is None or current.schema != recorded.schema:
+            return None
+        return current.digest == recorded.digest
 
     def save(self, verified: StateHash | None, stopped: StateHash | None, refusal: str) -> None:
         """Replace the contents. A failure is only logged, like one of the record of outcomes."""
@@ -123,6 +142,6 @@ def _load(file: DigestFile | None) -> tuple[StateHash | None, StateHash | None, 
 
 def _decode_hash(fields: object) -> StateHash | None:
     match fields:
-        case [int(at), int(entry_id), str(schema), str(digest)]:
-            return StateHash(at, entry_id, schema, digest)
+        case [int(at), int(entry_id), str(schema), str(digest), bool(is_bare)]:
+            return StateHash(at, entry_id, schema, digest, is_bare)
     return None

@@ -1,5 +1,6 @@
 """Each kind of state machine moves between ``Raft.open`` and ``Server``."""
 
+import decimal
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -7,7 +8,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from pyraft import FSM, FSMFailedError, Log, NotAppliedError, Raft, RaftError
+from pyraft import FSM, FSMFailedError, Log, NotAppliedError, Raft, RaftError, WrongStateError
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
 from pyraft.store import Replicated, Sessions, SqliteFSM, command, encode_call, extensions
@@ -50,6 +51,22 @@ class Model(Replicated):
 
     def items(self):
         return list(self.added)
+
+
+class UnmarkedModel(Model):
+    """Its calls are not marked, as in the log of an earlier release."""
+
+    def apply(self, log):
+        return super().apply(log)
+
+
+class Rounding(UnmarkedModel):
+    """Under the rules of cluster version 1, its second call sees the precision that the first has set."""
+
+    @command
+    def add(self, item: str) -> None:
+        self.added.append(str(decimal.getcontext().prec))
+        decimal.getcontext().prec = 5
 
 
 class Table(SqliteFSM):
@@ -232,6 +249,67 @@ def test_a_move_under_writes_with_a_step_back_and_an_empty_member(hosts, added):
             hosts.await_version(WITHOUT_SESSIONS)  # Later versions wait for the rollback period.
     hosts.servers["n2"].client().apply(hosts.encode("9999999")).result()
     hosts.verify()
+
+
+def start_alone(home, host, state):
+    options = {"id": "n1", "bootstrap": {"n1": "n1:1"}, "config": config()}
+    options["transport"] = InmemTransport(InmemNetwork(), "n1:1")
+    if host is Server:
+        return Server(home, clients="127.0.0.1:0", fsm=state, **options)
+    return Raft.open(home, fsm=state if host is Raft else host(state), **options)
+
+
+def read_alone(home, host, kind, then=lambda raft: None):
+    with start_alone(home, host, state := kind()) as member:
+        raft = member.raft if host is Server else member
+        items = raft.read(state.items, WAIT_TIMEOUT).result()
+        then(raft)
+        return items
+
+
+def write_twice(raft):
+    for item in "12":
+        raft.apply(encode_call(Model.add, item), WAIT_TIMEOUT, forward=True).result()
+
+
+@pytest.mark.parametrize("host", [Server, Sessions])
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_a_move_that_would_change_the_state_is_refused_until_its_remedy_is_followed(
+    tmp_path, host, is_upgraded
+):
+    read_alone(tmp_path, Raft, Rounding, write_twice)
+    if is_upgraded:  # 0.12 records no hash, and no command follows the upgrade.
+        (tmp_path / "pyraft.digests").unlink()
+        read_alone(tmp_path, Raft, Rounding)
+
+    for _ in range(2):
+        with pytest.raises(WrongStateError, match=r"Raft\.open.*raft\.snapshot\(\).*repeat the move"):
+            read_alone(tmp_path, host, Rounding)
+
+    assert read_alone(tmp_path, Raft, Rounding, lambda raft: raft.snapshot().result()) == ["28", "28"]
+    assert read_alone(tmp_path, host, Rounding) == ["28", "28"]
+
+
+@pytest.mark.parametrize("host", [Server, Sessions])
+def test_unmarked_calls_that_do_not_depend_on_the_rules_move_without_a_snapshot(tmp_path, host):
+    read_alone(tmp_path, Raft, UnmarkedModel, write_twice)
+
+    for _ in range(2):
+        assert read_alone(tmp_path, host, UnmarkedModel) == ["1", "2"]
+
+
+@pytest.mark.parametrize("host", [Raft, Sessions])
+def test_a_state_that_is_not_reproducible_is_not_refused_without_a_move(tmp_path, host):
+    starts = itertools.count()
+
+    class Stamped(UnmarkedModel):
+        def __init__(self):
+            super().__init__()
+            self.started = next(starts)
+
+    read_alone(tmp_path, host, Stamped, write_twice)
+
+    assert read_alone(tmp_path, host, Stamped) == ["1", "2"]
 
 
 @kinds(Table)
