@@ -41,10 +41,10 @@ def copy_unstored(
     try:
         if not fits_in_memory:
             file = cast(BinaryIO, TemporaryFile())  # noqa: SIM115  (the reader closes it)
-        size = persist(captured.state, _FileSink(file))
+        size = persist(captured.state, SpoolSink(file))
         file.seek(0)
     except BaseException as error:  # includes SystemExit, because persist() runs user code
-        _FileSink(file).cancel()
+        SpoolSink(file).cancel()
         raise SnapshotFailedError(
             f"the disk is too full for a snapshot, and a temporary copy of the state failed too: {error!r}. Free "
             "up disk space, or restart the server with TMPDIR on another disk"
@@ -56,7 +56,9 @@ def copy_unstored(
     return SnapshotMeta(f"{term}-{index}-unstored", index, term, *members, size, lineage=lineage), file
 
 
-class _FileSink(SnapshotSink):
+class SpoolSink(SnapshotSink):
+    """A sink for the temporary copy of a state, whose size must be known before a backup can begin."""
+
     id = "unstored"
 
     def __init__(self, file: BinaryIO) -> None:
