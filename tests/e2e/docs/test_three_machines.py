@@ -28,6 +28,9 @@ def follow(home):
         program = program.replace(f"10.0.0.{number}", host)
     (files := home / "files").mkdir()
     (files / "counter.py").write_text(program)
+    early = subprocess.run([sys.executable, "counter.py", "n1"], cwd=files, capture_output=True, text=True)
+    assert (early.returncode, early.stderr.count("\n")) == (1, 1)
+    assert "`secret` is missing" in early.stderr
     subprocess.run(["sh", "-ec", create], cwd=files, check=True)
 
     def run(machine, command):
