@@ -141,6 +141,22 @@ def backup_bytes(meta: SnapshotMeta) -> int:
     return len(_header(meta)) + meta.size + len(_trailer(0))
 
 
+def _check_replaceable(path: str | os.PathLike[str]) -> None:
+    """Raise ConfigError unless ``path`` is new, empty or an earlier backup, so that replacing it loses nothing else."""
+    if not os.path.exists(path):
+        return
+    # Reject a directory, and a device such as /dev/null, which the rename would replace.
+    if not os.path.isfile(path):
+        raise ConfigError(f"cannot write a backup to {os.fspath(path)!r}: it is not a regular file")
+    with opened(path) as file:
+        start = _read(file, os.fspath(path), len(MAGIC))
+    if not MAGIC.startswith(start):
+        raise ConfigError(
+            f"cannot write a backup to {os.fspath(path)!r}: that would replace a file that is not a backup. "
+            "Choose another name, or delete the file first"
+        )
+
+
 def save_backup(
     meta: SnapshotMeta,
     state: BinaryIO,
@@ -154,14 +170,12 @@ def save_backup(
     Raises:
         SnapshotFailedError: The size of ``state`` differs from ``meta.size``, or the disk is full or failing.
             After a disk error, the message says whether the previous file is still in place.
-        ConfigError: ``path`` exists and is not a regular file.
+        ConfigError: ``path`` exists and is neither empty nor a backup.
     """
     from tempfile import NamedTemporaryFile
 
+    _check_replaceable(path)
     target = Path(os.path.realpath(path))
-    # Reject a directory, and a device such as /dev/null, which the rename would replace.
-    if target.exists() and not target.is_file():
-        raise ConfigError(f"cannot write a backup to {os.fspath(path)!r}: it is not a regular file")
     try:
         _clear_unfinished(target)
         # Use a unique name, because another process may be writing a backup to the same path.

@@ -131,7 +131,7 @@ def interrupted():
 
 def test_a_full_disk_leaves_the_old_file_and_nothing_else(tmp_path, monkeypatch):
     path = tmp_path / "backup"
-    path.write_bytes(b"of yesterday")
+    path.write_bytes(b"pyraft backup of yesterday")
 
     def full(file, data):
         raise OSError(28, "No space left on device")
@@ -140,7 +140,7 @@ def test_a_full_disk_leaves_the_old_file_and_nothing_else(tmp_path, monkeypatch)
     with pytest.raises(SnapshotFailedError, match="No space left"):
         save_backup(META, io.BytesIO(STATE), path)
 
-    assert path.read_bytes() == b"of yesterday"
+    assert path.read_bytes() == b"pyraft backup of yesterday"
     assert os.listdir(tmp_path) == ["backup"]
 
 
@@ -164,13 +164,13 @@ def test_backup_succeeds_where_directory_fsync_is_unsupported(tmp_path, monkeypa
 
 def test_error_says_file_is_unchanged_only_if_it_is(tmp_path, monkeypatch):
     path = tmp_path / "backup"
-    path.write_bytes(b"of yesterday")
+    path.write_bytes(b"pyraft backup of yesterday")
     monkeypatch.setattr(module, "sync_directory", failing_sync_directory(errno.EIO))
 
     with pytest.raises(SnapshotFailedError) as failed:
         save_backup(META, io.BytesIO(STATE), path)
 
-    assert ("is unchanged" in str(failed.value)) == (path.read_bytes() == b"of yesterday")
+    assert ("is unchanged" in str(failed.value)) == (path.read_bytes() == b"pyraft backup of yesterday")
 
 
 def test_stale_temporary_file_is_removed_and_active_ones_are_kept(tmp_path):
@@ -194,6 +194,25 @@ def test_target_that_is_not_a_regular_file_is_rejected(tmp_path):
         with pytest.raises(ConfigError, match="not a regular file"):
             save_backup(META, io.BytesIO(STATE), name)
     assert not os.path.isfile("/dev/null")
+
+
+@pytest.mark.parametrize("content", [b"SQLite format 3\0" + bytes(100), b"x", b"pyraft backups are here\n"])
+def test_file_that_is_not_a_backup_is_not_replaced(tmp_path, content):
+    (tmp_path / "app.db").write_bytes(content)
+
+    with pytest.raises(ConfigError, match="not a backup. Choose another name"):
+        save_backup(META, io.BytesIO(STATE), tmp_path / "app.db")
+
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [content]
+
+
+@pytest.mark.parametrize("content", [b"", b"pyraft b", b"pyraft backup 2\ndamaged"])
+def test_empty_file_or_damaged_backup_is_replaced(tmp_path, content):
+    (tmp_path / "backup").write_bytes(content)
+
+    save_backup(META, io.BytesIO(STATE), tmp_path / "backup")
+
+    assert check_backup(tmp_path / "backup").index == META.index
 
 
 def test_saving_through_symlink_keeps_the_link(tmp_path):
