@@ -21,11 +21,12 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from functools import partial
 from threading import Barrier
 from typing import Any
+from uuid import uuid4
 
-from pyraft import Client, Config
+from pyraft import FSM, Client, Config, Replicated, command, query
 from pyraft.cli.main import main as run_command
 from pyraft.server import Server
-from pyraft.store import commands
+from pyraft.store import Store, commands
 
 from .members import free_addresses
 
@@ -81,7 +82,28 @@ def _command(address: str, line: str) -> _Case:
     return _threads(run)
 
 
-def _cases(leader: Server, client: Client) -> dict[str, _Case]:
+class _Counter(Replicated):
+    def __init__(self) -> None:
+        self.total = 0
+
+    @command
+    def add(self) -> None:
+        self.total += 1
+
+    @query
+    def get(self) -> int:
+        return self.total
+
+
+def _class_cases(leader: Server, client: Client) -> dict[str, _Case]:
+    return {
+        "Client.call": _futures(lambda _: client.call(_Counter.add)),
+        "Client.call_once": _futures(lambda _: client.call_once("caller", uuid4(), _Counter.add)),
+        "Client.call of a query": _futures(lambda _: client.call(_Counter.get)),
+    }
+
+
+def _store_cases(leader: Server, client: Client) -> dict[str, _Case]:
     raft, queue, shared = leader.raft, client.queue("jobs"), client.mapping("map/")
 
     def write(count: int) -> None:
@@ -105,6 +127,8 @@ def _cases(leader: Server, client: Client) -> dict[str, _Case]:
         with client.watch("small/") as changes:
             next(iter(changes))
 
+    keys = [f"small/{number}" for number in range(10)] + [f"large/{number}" for number in range(1100)]
+    client.write(dict.fromkeys(keys, b"value")).result()
     lines = [
         "GET /v1/keys/small/1",
         "PUT /v1/keys/put/{}",
@@ -129,6 +153,8 @@ def _cases(leader: Server, client: Client) -> dict[str, _Case]:
         "Raft.verify_leader": _futures(lambda _: raft.verify_leader()),
         "Raft.verify_state": _futures(lambda _: raft.verify_state()),
         "Raft.when_applied": _futures(lambda number: raft.when_applied(raft.last_index + 1 + number), write),
+        "Raft.status": _threads(lambda _: raft.status()),
+        "Raft.backup": _futures(lambda _: raft.backup(io.BytesIO())),
         "Client.get": _futures(lambda _: client.get("small/1")),
         "Client.put": _futures(lambda number: client.put(f"put/{number}", b"")),
         "Client.put with a TTL": _futures(lambda number: client.put(f"ttl/{number}", b"", ttl=1)),
@@ -151,7 +177,7 @@ def _cases(leader: Server, client: Client) -> dict[str, _Case]:
 
 
 @contextmanager
-def _cluster() -> Iterator[tuple[Server, Client]]:
+def _cluster(new_fsm: Callable[[], FSM]) -> Iterator[tuple[Server, Client]]:
     members = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     # Thousands of threads in this process would otherwise cause elections.
     config = Config(heartbeat_timeout=20, election_timeout=20, leader_lease_timeout=20)
@@ -166,6 +192,7 @@ def _cluster() -> Iterator[tuple[Server, Client]]:
                     clients="127.0.0.1:0",
                     bootstrap=members,
                     config=config,
+                    fsm=new_fsm(),
                 )
             )
             for id, address in members.items()
@@ -174,9 +201,23 @@ def _cluster() -> Iterator[tuple[Server, Client]]:
             leader.raft.campaign().exception()
             time.sleep(0.1)
         client = stack.enter_context(Client(leader.clients, ttl=600, timeout=_TIMEOUT))
-        keys = [f"small/{number}" for number in range(10)] + [f"large/{number}" for number in range(1100)]
-        client.write(dict.fromkeys(keys, b"value")).result()
         yield leader, client
+
+
+def _measure(case: _Case, leader: Server, counts: list[int], seconds: float) -> list[str]:
+    cells, each = [], 0.0
+    for count in counts:
+        if each * count > seconds:
+            cells.append("skipped")
+            continue
+        started, index = time.process_time(), leader.raft.last_index
+        with redirect_stdout(io.TextIOWrapper(io.BytesIO())), redirect_stderr(io.StringIO()):
+            failed = case(count)
+        each, entries = (time.process_time() - started) / count, leader.raft.last_index - index
+        cells.append(
+            f"{each * 1000:7.2f} ms {entries / count:5.1f} entries" + f", {failed} failed" * bool(failed)
+        )
+    return cells
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -189,24 +230,12 @@ def main(arguments: list[str] | None = None) -> None:
     )
     options = parser.parse_args(arguments)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with _cluster() as (leader, client):
-        for name, case in _cases(leader, client).items():
-            if options.words and not any(word in name for word in options.words):
-                continue
-            cells, each = [], 0.0
-            for count in options.callers:
-                if each * count > options.seconds:
-                    cells.append("skipped")
-                    continue
-                started, index = time.process_time(), leader.raft.last_index
-                with redirect_stdout(io.TextIOWrapper(io.BytesIO())), redirect_stderr(io.StringIO()):
-                    failed = case(count)
-                each, entries = (time.process_time() - started) / count, leader.raft.last_index - index
-                cells.append(
-                    f"{each * 1000:7.2f} ms {entries / count:5.1f} entries"
-                    + f", {failed} failed" * bool(failed)
-                )
-            print(f"{name:32}", *cells, sep=" | ", flush=True)
+    for new_fsm, cases_of in (Store, _store_cases), (_Counter, _class_cases):
+        with _cluster(new_fsm) as (leader, client):
+            for name, case in cases_of(leader, client).items():
+                if not options.words or any(word in name for word in options.words):
+                    cells = _measure(case, leader, options.callers, options.seconds)
+                    print(f"{name:32}", *cells, sep=" | ", flush=True)
 
 
 if __name__ == "__main__":
