@@ -85,7 +85,7 @@ class OutcomeHistory:
     def add(self, index: int, outcome: bytes) -> None:
         """Record the outcome of the command at ``index``. Entries without an outcome need no call."""
         checksum = crc32 if len(outcome) <= MAX_CRC_BYTES else crc32_holding_gil  # saves a call per command
-        self._total = total = (self._total + checksum(outcome, index)) & _MASK
+        self._total = total = (self._total + checksum(outcome, index & _MASK)) & _MASK
         self._add_total(total)
         self._add_index(index)
 
@@ -93,7 +93,9 @@ class OutcomeHistory:
         """Call ``add`` for consecutive commands, at less than half the cost."""
         indexes = list(range(first, first + len(outcomes)))
         checksum = crc32 if max(map(len, outcomes)) <= MAX_CRC_BYTES else crc32_holding_gil
-        checksums = list(map(checksum, outcomes, indexes))
+        # Python 3.15 deprecates a seed beyond 32 bits, and a recovery leaves such indexes.
+        seeds = indexes if indexes[-1] <= _MASK else [index & _MASK for index in indexes]
+        checksums = list(map(checksum, outcomes, seeds))
         checksums[0] += self._total
         totals = list(accumulate(checksums))
         self._total = totals[-1] & _MASK

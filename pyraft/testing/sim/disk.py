@@ -444,7 +444,7 @@ class SimDisk:
             self._update_bounds()
         for log in transaction.logs:
             encoded, index = log.encoded, log.index
-            self._entries[index] = _RECORD.pack(index, zlib.crc32(encoded, index)) + encoded
+            self._entries[index] = _RECORD.pack(index, zlib.crc32(encoded, index & 0xFFFF_FFFF)) + encoded
         if transaction.logs:
             self._index_configurations(transaction.logs)
             first, last = transaction.logs[0].index, transaction.logs[-1].index
@@ -480,7 +480,7 @@ def _decode_record(record: bytes, index: int) -> tuple[int, int, LogType, bytes,
     """
     stored_index, checksum = _RECORD.unpack_from(record)
     encoded = record[_RECORD.size :]
-    if stored_index != index or zlib.crc32(encoded, index) != checksum:
+    if stored_index != index or zlib.crc32(encoded, index & 0xFFFF_FFFF) != checksum:
         return None
     log = decode_log(encoded)
     return log.index, log.term, log.type, log.data, log.extensions, None, log.encoded

@@ -38,6 +38,18 @@ def test_digest_of_a_large_outcome_is_its_plain_checksum(size):
     assert (history.digest(0, 1), history.digest(2, 3)) == (crc32(outcome, 1), crc32(outcome, 3))
 
 
+@pytest.mark.parametrize("start", [2**32 - 3, 2**51 + 2**31])
+def test_checksums_start_from_the_low_32_bits_of_the_index(start):
+    history = OutcomeHistory(RESULTS, start)
+    history.add(start + 1, b"a")
+    history.add_batch(start + 2, [b"a"] * 2)
+    history.add(start + 4, b"a")
+    history.advance(start + 4)
+
+    for index in range(start + 1, start + 5):
+        assert history.digest(index - 1, index) == crc32(b"a", index % 2**32)
+
+
 @pytest.mark.parametrize("density", [1.0, 0.3, 0.02])
 @pytest.mark.parametrize("start", [0, 13])
 def test_digests_stay_correct_in_bounded_memory(monkeypatch, density, start):
