@@ -38,7 +38,7 @@ _QUERY_TIMEOUT = 1.0  # seconds
 def describe_unadmitted(id: str, is_superseded: bool) -> str:
     """Return why server ``id`` takes no part, and what to do."""
     cause = (
-        "has returned to an earlier data directory, which may lack acknowledged writes"
+        "has returned to an earlier data directory or an empty one, and may lack acknowledged writes"
         if is_superseded
         else "started with an empty data directory"
     )
