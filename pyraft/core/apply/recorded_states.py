@@ -27,17 +27,12 @@ class DigestFile(Protocol):
 
 
 class StateHash(NamedTuple):
-    """The hash of the application's state after one log entry.
-
-    Attributes:
-        is_bare: Whether a built-in state machine ran without ``Sessions``. Only the hash at a stop records this.
-    """
+    """The hash of the application's state after one log entry."""
 
     at: int
     entry_id: int
     schema: str
     digest: str
-    is_bare: bool = False
 
     @classmethod
     def after(cls, log: Log, schema: str, digest: bytes) -> StateHash:
@@ -57,34 +52,40 @@ class RecordedStates:
         is_enabled: Whether hashes are recorded and compared for this state machine.
         verified: The latest digest that another member has confirmed.
         stopped: The hash at the latest clean stop. Nothing has shown that it is reproducible, so it only counts
-            together with a difference in the outcomes, or after a move to ``Sessions``.
+            together with a difference in the outcomes, or after a move.
         refusal: Why an earlier replay was refused, or "". A snapshot may since have hidden the difference.
+        has_moved: Whether a ``Replicated`` has gained ``Sessions``, and no replay has been compared since.
     """
 
     def __init__(
         self, capabilities: Capabilities, status: ThreadStatus, file: DigestFile | None, is_read_only: bool
     ) -> None:
         self._capabilities = capabilities
-        self._has_sessions = capabilities.create_duties is not None
         self._status = status
         self._file = None if is_read_only else file
         is_replayed = capabilities.has_stable_digest or capabilities.code_version is not None
         self.is_enabled = file is not None and is_replayed and capabilities.disk is None
-        self.verified, self.stopped, self.refusal = _load(file)
+        self.verified, self.stopped, self.refusal, self._is_bare = _load(file)
+        has_sessions = capabilities.create_duties is not None
+        self.has_moved = self._is_bare and has_sessions
+        if capabilities.has_shared_context is not None and not has_sessions and not self._is_bare:
+            self._is_bare = True
+            self._write()
         if self.verified is not None and capabilities.find_digest() is None:
             # A release without a digest is the documented step between two ways to compute it.
             self.save(None, None, self.refusal)
 
     @property
-    def has_moved(self) -> bool:
-        """Whether ``Sessions`` was added since the latest clean stop. It gives unmarked entries older rules."""
-        return self.stopped is not None and self.stopped.is_bare and self._has_sessions
+    def has_shared_context(self) -> bool:
+        """Whether a command has run in the decimal context that an earlier one left, as only the oldest rules allow."""
+        check = self._capabilities.has_shared_context
+        return check is not None and check()
 
-    def save_stop(self, log: Log) -> None:
-        """Record the hash of the current state, which is the final one after ``log``."""
-        if current := self.hash_after(log):
-            is_bare = self._capabilities.has_stable_digest and not self._has_sessions
-            self.save(self.verified, current._replace(is_bare=is_bare), "")
+    def end_move(self) -> None:
+        """Record that the state with ``Sessions`` is the one to keep."""
+        if self.has_moved:
+            self.has_moved = self._is_bare = False
+            self._write()
 
     def hash_after(self, log: Log) -> StateHash | None:
         """Hash the current state, which is the one after ``log``. Return None if the application's code fails."""
@@ -107,18 +108,24 @@ class RecordedStates:
         if recorded is None or not self.is_enabled or recorded[:2] != (log.index, entry_id_of(log)):
             return None
         current = self.hash_after(log)
-        if current is None or current.schema != recorded.schema:
-            return None
-        return current.digest == recorded.digest
+        return None if current is None or current.schema != recorded.schema else current == recorded
 
     def save(self, verified: StateHash | None, stopped: StateHash | None, refusal: str) -> None:
         """Replace the contents. A failure is only logged, like one of the record of outcomes."""
         if (verified, stopped, refusal) == (self.verified, self.stopped, self.refusal):
             return
         self.verified, self.stopped, self.refusal = verified, stopped, refusal
+        self._write()
+
+    def _write(self) -> None:
         if self._file is None or self._status.is_abandoned:  # Another server may be using the directory.
             return
-        fields = {"verified": verified, "stopped": stopped, "refusal": refusal}
+        fields = {
+            "verified": self.verified,
+            "stopped": self.stopped,
+            "refusal": self.refusal,
+            "bare": self._is_bare,
+        }
         try:
             self._file.replace_digests(json.dumps(fields).encode())
         except (OSError, StorageError) as error:
@@ -127,7 +134,7 @@ class RecordedStates:
             )
 
 
-def _load(file: DigestFile | None) -> tuple[StateHash | None, StateHash | None, str]:
+def _load(file: DigestFile | None) -> tuple[StateHash | None, StateHash | None, str, bool]:
     try:
         data = b"" if file is None else file.read_digests()
         fields = json.loads(data or b"{}")
@@ -136,12 +143,12 @@ def _load(file: DigestFile | None) -> tuple[StateHash | None, StateHash | None, 
         fields = {}
     match fields:
         case {"verified": verified, "stopped": stopped, "refusal": str(refusal)}:
-            return _decode_hash(verified), _decode_hash(stopped), refusal
-    return None, None, ""
+            return _decode_hash(verified), _decode_hash(stopped), refusal, fields.get("bare") is True
+    return None, None, "", False
 
 
 def _decode_hash(fields: object) -> StateHash | None:
     match fields:
-        case [int(at), int(entry_id), str(schema), str(digest), bool(is_bare)]:
-            return StateHash(at, entry_id, schema, digest, is_bare)
+        case [int(at), int(entry_id), str(schema), str(digest)]:
+            return StateHash(at, entry_id, schema, digest)
     return None

@@ -380,6 +380,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             problems=outcomes.problems,
             command_time=outcomes.command_time,
             has_stable_digest=inner.has_stable_digest,
+            has_shared_context=inner.has_shared_context,
             code_version=inner.code_version,
             client_errors=lambda: self._client_errors,
             inner=self.fsm,

@@ -309,6 +309,7 @@ class Replicated(FSM):
             problems=self._replicated.problems,
             command_time=lambda: self._replicated.clock,
             has_stable_digest=True,
+            has_shared_context=lambda: self._replicated.has_shared_context,
             # An application that overrides apply() may expect only its own extensions.
             extensions_for=mark_rules
             if declared.fsm is self and type(self).apply is Replicated.apply

@@ -2,6 +2,7 @@
 
 import decimal
 import itertools
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -272,30 +273,69 @@ def write_twice(raft):
         raft.apply(encode_call(Model.add, item), WAIT_TIMEOUT, forward=True).result()
 
 
+def forget(home, *names):
+    """Remove parts of the record. A crash leaves no hash of the stop, and 0.12 leaves nothing."""
+    path = home / "pyraft.digests"
+    path.write_text(json.dumps(json.loads(path.read_text()) | dict.fromkeys(names)))
+
+
+class Answering(Rounding):
+    @command
+    def add(self, item: str) -> str:
+        super().add(item)
+        return self.added[-1]
+
+
+class Harmless(UnmarkedModel):
+    @command
+    def add(self, item: str) -> None:
+        super().add(item)
+        decimal.getcontext().prec = 5
+
+
 @pytest.mark.parametrize("host", [Server, Sessions])
-@pytest.mark.parametrize("is_upgraded", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "forgotten"),
+    [(Rounding, ()), (Rounding, ["stopped"]), (Answering, ["stopped"]), (Answering, ["stopped", "bare"])],
+)
 def test_a_move_that_would_change_the_state_is_refused_until_its_remedy_is_followed(
-    tmp_path, host, is_upgraded
+    tmp_path, host, kind, forgotten
 ):
-    read_alone(tmp_path, Raft, Rounding, write_twice)
-    if is_upgraded:  # 0.12 records no hash, and no command follows the upgrade.
-        (tmp_path / "pyraft.digests").unlink()
-        read_alone(tmp_path, Raft, Rounding)
+    read_alone(tmp_path, Raft, kind, write_twice)
+    forget(tmp_path, *forgotten)
 
     for _ in range(2):
         with pytest.raises(WrongStateError, match=r"Raft\.open.*raft\.snapshot\(\).*repeat the move"):
-            read_alone(tmp_path, host, Rounding)
+            read_alone(tmp_path, host, kind)
 
-    assert read_alone(tmp_path, Raft, Rounding, lambda raft: raft.snapshot().result()) == ["28", "28"]
-    assert read_alone(tmp_path, host, Rounding) == ["28", "28"]
+    assert read_alone(tmp_path, Raft, kind, lambda raft: raft.snapshot().result()) == ["28", "28"]
+    assert read_alone(tmp_path, host, kind) == ["28", "28"]
+
+
+def test_a_refused_move_reports_one_remedy_and_can_be_accepted(tmp_path):
+    read_alone(tmp_path, Raft, Rounding, write_twice)
+
+    with start_alone(tmp_path, Sessions, Rounding()) as raft:
+        eventually(lambda: RaftInternals(raft).refusal.is_active)
+        assert ["repeat the move" in problem for problem in raft.status().problems] == [True]
+        raft.accept_replay().result(WAIT_TIMEOUT)
+
+    assert read_alone(tmp_path, Sessions, Rounding) == ["28", "5"]
 
 
 @pytest.mark.parametrize("host", [Server, Sessions])
-def test_unmarked_calls_that_do_not_depend_on_the_rules_move_without_a_snapshot(tmp_path, host):
-    read_alone(tmp_path, Raft, UnmarkedModel, write_twice)
+@pytest.mark.parametrize(
+    ("kind", "forgotten"), [(UnmarkedModel, ()), (UnmarkedModel, ["stopped"]), (Harmless, ())]
+)
+def test_unmarked_calls_that_do_not_depend_on_the_rules_move_without_a_snapshot(
+    tmp_path, host, kind, forgotten
+):
+    read_alone(tmp_path, Raft, kind, write_twice)
+    forget(tmp_path, *forgotten)
 
     for _ in range(2):
-        assert read_alone(tmp_path, host, UnmarkedModel) == ["1", "2"]
+        assert read_alone(tmp_path, host, kind) == ["1", "2"]
+        forget(tmp_path, "stopped")
 
 
 @pytest.mark.parametrize("host", [Raft, Sessions])
