@@ -338,8 +338,8 @@ def test_unmarked_calls_that_do_not_depend_on_the_rules_move_without_a_snapshot(
         forget(tmp_path, "stopped")
 
 
-@pytest.mark.parametrize("host", [Raft, Sessions])
-def test_a_state_that_is_not_reproducible_is_not_refused_without_a_move(tmp_path, host):
+@pytest.mark.parametrize(("host", "has_moved"), [(Raft, False), (Sessions, False), (Sessions, True)])
+def test_a_state_that_is_not_reproducible_is_refused_only_at_a_move(tmp_path, host, has_moved):
     starts = itertools.count()
 
     class Stamped(UnmarkedModel):
@@ -347,9 +347,15 @@ def test_a_state_that_is_not_reproducible_is_not_refused_without_a_move(tmp_path
             super().__init__()
             self.started = next(starts)
 
+    if has_moved:
+        read_alone(tmp_path, Raft, Stamped, write_twice)
+        with pytest.raises(WrongStateError):
+            read_alone(tmp_path, host, Stamped)
+        read_alone(tmp_path, Raft, Stamped, lambda raft: raft.snapshot().result())
     read_alone(tmp_path, host, Stamped, write_twice)
+    assert json.loads((tmp_path / "pyraft.digests").read_text())["bare"] == (host is Raft)
 
-    assert read_alone(tmp_path, host, Stamped) == ["1", "2"]
+    assert read_alone(tmp_path, host, Stamped)[-2:] == ["1", "2"]
 
 
 @kinds(Table)
