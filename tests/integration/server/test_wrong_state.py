@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import shutil
 from hashlib import sha256
@@ -95,6 +96,30 @@ def test_replay_with_another_state_is_refused_until_the_previous_code_returns(se
 
     with serve(Tally()) as raft:
         assert (total(raft), raft.status().problems) == (5, ())
+
+
+def test_refusal_outlasts_a_snapshot_that_hides_the_changed_replay(serve, monkeypatch):
+    monkeypatch.setattr("pyraft.core.apply.replay.KEPT_LOG_BYTES", 0)
+    with serve(Tally(2)) as raft:
+        eventually(lambda: is_refusing(raft))
+        raft.snapshot().result(WAIT_TIMEOUT)
+
+    with serve(Tally()) as raft, pytest.raises(WrongStateError, match="its replay gave another outcome"):
+        total(raft)
+
+
+def test_restore_ends_the_refusal_of_a_changed_replay(serve):
+    with serve(Tally()) as raft:
+        raft.apply(b"1", WAIT_TIMEOUT, forward=True).result()
+        raft.backup(backup := io.BytesIO()).result(WAIT_TIMEOUT)
+        raft.apply(b"1").result(WAIT_TIMEOUT)
+
+    with serve(Tally(2)) as raft:
+        eventually(lambda: is_refusing(raft) and raft.leader_id)
+        raft.restore(io.BytesIO(backup.getvalue())).result(WAIT_TIMEOUT)
+        assert total(raft) == 6
+    with serve(Tally(2)) as raft:
+        assert total(raft) == 6
 
 
 def test_replay_with_reworded_results_is_served(serve):

@@ -56,6 +56,16 @@ def test_a_backup_without_a_read_index_fails_and_names_the_way_out(new_leader):
     assert n1.raft.backup(file, allow_stale=True).result(1).index == 2
 
 
+def test_a_backup_does_not_wait_forever_for_a_state_machine_that_hangs():
+    with WriteScript() as (script, n1, n2, _):
+        n2.fsm_delay = 100.0
+        script.write(n1, b"a")
+        script.run(0.5)
+        backup = n2.raft.backup(io.BytesIO())
+        script.run(31)
+        assert isinstance(backup.exception(0), ReadTimeoutError)
+
+
 def test_a_follower_that_only_receives_entries_does_not_wait_forever():
     with WriteScript() as (script, n1, n2, _):
         script.intercept("lose request", lambda request: isinstance(request, ReadIndexRequest))

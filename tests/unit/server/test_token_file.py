@@ -32,6 +32,9 @@ def poll(rights, times=1):
     ("slip", "cause"),
     [
         (b"new eve admin " + 64 * b"0", "line 1: expected three"),
+        (b"eve admin " + 63 * b"0", "line 1: the third field"),
+        (b"eve admin " + 64 * b"g", "line 1: the third field"),
+        (b"eve admin\neve root " + 64 * b"0", "line 1: expected three"),
         ("# gelöscht".encode("cp1252"), "not UTF-8"),
         *((mark + EVE.encode(), "line 1: .* Only # starts a comment") for mark in (b";", b"//", b"--", b"%")),
     ],

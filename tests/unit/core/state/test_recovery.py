@@ -1,0 +1,29 @@
+"""The record of a recovery, the mark of a gap that is still owed, and the restores that need one."""
+
+import pytest
+
+from pyraft import Configuration, Log, LogType
+from pyraft.core.rules.gap import restore_needs_gap
+from pyraft.core.state.recovery import Recovery, decode_recovery, encode_recovery, gap_mark, marked_gap_end
+
+MEMBERS = Configuration.of_voters({"n1": "a", "n2": "b"})
+
+
+def test_a_record_counts_only_once_the_log_has_its_members():
+    record = encode_recovery(Recovery(7, 10**15), MEMBERS)
+
+    assert decode_recovery(record, Configuration(MEMBERS.servers[::-1])) == Recovery(7, 10**15)
+    assert decode_recovery(record, Configuration(MEMBERS.servers[:1])) is None
+
+
+def test_a_leader_that_owes_no_gap_leaves_its_no_op_unmarked():
+    assert gap_mark(0) == b""
+
+
+@pytest.mark.parametrize(("extensions", "end"), [(gap_mark(9), 9), (gap_mark(9) + b"x", 0), (b"gap:", 0)])
+def test_only_a_whole_mark_names_a_gap(extensions, end):
+    assert marked_gap_end(Log(2, 1, LogType.NOOP, extensions=extensions)) == end
+
+
+def test_a_state_of_no_known_cluster_needs_a_gap_only_if_it_is_ahead():
+    assert [restore_needs_gap(index, b"", 5, b"") for index in (4, 5, 6)] == [False, False, True]
