@@ -37,6 +37,7 @@ def test_client_and_its_watch_move_on_and_only_a_diagnosis_reads_the_state(tmp_p
             odd.raft.verify_state(WAIT_TIMEOUT).result()
             eventually(lambda: is_refusing(odd.raft))
 
+            assert odd.raft._node.duties.is_paused
             for path in "/v1/keys/colour", "/v1/keys/colour?max_age=inf", "/v1/watch", "/v1/export":
                 response = send_http(odd, "GET", path)
                 assert response.status == 503 and b"pyraft accept DIR" in response.body

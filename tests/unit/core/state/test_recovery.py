@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft import Configuration, Log, LogType
+from pyraft import Configuration, CorruptStoreError, Log, LogType
 from pyraft.core.rules.gap import restore_needs_gap
 from pyraft.core.state.recovery import Recovery, decode_recovery, encode_recovery, gap_mark, marked_gap_end
 
@@ -14,6 +14,11 @@ def test_a_record_counts_only_once_the_log_has_its_members():
 
     assert decode_recovery(record, Configuration(MEMBERS.servers[::-1])) == Recovery(7, 10**15)
     assert decode_recovery(record, Configuration(MEMBERS.servers[:1])) is None
+
+
+def test_a_truncated_record_is_reported_as_corrupt():
+    with pytest.raises(CorruptStoreError, match="last recovery"):
+        decode_recovery(encode_recovery(Recovery(7, 0), MEMBERS)[:-1], MEMBERS)
 
 
 def test_a_leader_that_owes_no_gap_leaves_its_no_op_unmarked():
