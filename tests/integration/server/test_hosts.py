@@ -319,6 +319,7 @@ def test_a_refused_move_reports_one_remedy_and_can_be_accepted(tmp_path):
         eventually(lambda: RaftInternals(raft).refusal.is_active)
         assert ["repeat the move" in problem for problem in raft.status().problems] == [True]
         raft.accept_replay().result(WAIT_TIMEOUT)
+    forget(tmp_path, "stopped")
 
     assert read_alone(tmp_path, Sessions, Rounding) == ["28", "5"]
 
