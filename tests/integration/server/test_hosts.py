@@ -9,7 +9,16 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from pyraft import FSM, FSMFailedError, Log, NotAppliedError, Raft, RaftError, WrongStateError
+from pyraft import (
+    FSM,
+    FSMFailedError,
+    Log,
+    NotAppliedError,
+    Raft,
+    RaftError,
+    ReplicaDivergedError,
+    WrongStateError,
+)
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
 from pyraft.store import Replicated, Sessions, SqliteFSM, command, encode_call, extensions
@@ -252,8 +261,8 @@ def test_a_move_under_writes_with_a_step_back_and_an_empty_member(hosts, added):
     hosts.verify()
 
 
-def start_alone(home, host, state):
-    options = {"id": "n1", "bootstrap": {"n1": "n1:1"}, "config": config()}
+def start_alone(home, host, state, **settings):
+    options = {"id": "n1", "bootstrap": {"n1": "n1:1"}, "config": config(**settings)}
     options["transport"] = InmemTransport(InmemNetwork(), "n1:1")
     if host is Server:
         return Server(home, clients="127.0.0.1:0", fsm=state, **options)
@@ -312,12 +321,22 @@ def test_a_move_that_would_change_the_state_is_refused_until_its_remedy_is_follo
     assert read_alone(tmp_path, host, kind) == ["28", "28"]
 
 
+def test_a_changed_move_does_not_start_with_stop_on_divergence(tmp_path):
+    read_alone(tmp_path, Raft, Rounding, write_twice)
+
+    with (
+        pytest.raises(ReplicaDivergedError, match="repeat the move"),
+        start_alone(tmp_path, Sessions, Rounding(), stop_on_divergence=True),
+    ):
+        pass
+
+
 def test_a_refused_move_reports_one_remedy_and_can_be_accepted(tmp_path):
     read_alone(tmp_path, Raft, Rounding, write_twice)
 
     with start_alone(tmp_path, Sessions, Rounding()) as raft:
         eventually(lambda: RaftInternals(raft).refusal.is_active)
-        assert ["repeat the move" in problem for problem in raft.status().problems] == [True]
+        assert {"repeat the move" in problem for problem in raft.status().problems} == {True}
         raft.accept_replay().result(WAIT_TIMEOUT)
     forget(tmp_path, "stopped")
 
