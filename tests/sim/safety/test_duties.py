@@ -23,10 +23,12 @@ from pyraft import (
     command,
 )
 from pyraft.core.app_rpc import NoListenerError
+from pyraft.raft import RaftInternals
 from pyraft.server import Gateway
 from pyraft.store import commands, encode_call, extensions, read_answer
 from pyraft.store._duties import enabling
 from pyraft.store._duties.requests import describe_request
+from pyraft.store._encoding.codec import unpack
 from pyraft.store.versions import BASELINE, INITIAL_VERSION, MAX_VERSION
 from pyraft.testing import SimCluster
 
@@ -282,3 +284,17 @@ def test_only_a_gateway_falls_back_to_the_applications_channel():
             assert describe_request() in received
             assert old.raft.ask(leader.id, describe_request()).result()
             assert isinstance(old.raft.ask(leader.id, b"ping").exception(), NotDeliveredError)
+
+
+@pytest.mark.usefixtures("upgraded_cluster")
+@pytest.mark.parametrize("channel", ["gateway", "duties"])
+def test_closing_a_gateway_does_not_make_the_previous_release_look_unsupported(channel):
+    """A client does not retry ``UnsupportedProtocolError``, so a member that stops must not cause one."""
+    with store_cluster() as cluster, gateways([cluster.leader()]):
+        old, stopping = cluster.leader(), follower(cluster)
+        remove_channels(old)
+        with gateways([stopping]):
+            ask = getattr(RaftInternals(stopping.raft), f"ask_{channel}")
+            in_flight = ask(old.id, describe_request(), 1.0)
+
+        assert unpack(in_flight.result())["role"] == "leader"
