@@ -81,6 +81,7 @@ def test_a_shutdown_fails_a_waiting_backup(new_leader):
     backup = n1.raft.backup(file := io.BytesIO())
     script.stop(n1)
     assert isinstance(backup.exception(0), RaftShutdownError)
+    assert "allow_stale" not in str(backup.exception(0))
     assert not file.getvalue()
 
 

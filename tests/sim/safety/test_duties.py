@@ -190,6 +190,20 @@ def test_gateways_take_the_previous_releases_version_at_once():
         cluster.run_until(lambda: versions(cluster) == {MAX_VERSION})
 
 
+@pytest.mark.usefixtures("upgraded_cluster", "short_hour")
+def test_a_leader_whose_state_is_wrong_raises_no_version():
+    with SimCluster(1, 1, fsm=lambda: Sessions(Store())) as cluster:
+        leader = cluster.leader()
+        cluster.run(1)  # The duties get their read index, which a refusal would deny them.
+        refusal, last = RaftInternals(leader.raft).refusal, leader.raft.last_index
+        refusal.set_replay("a result has changed")
+        cluster.run(2 * HOUR)
+        assert (versions(cluster), leader.raft.last_index) == ({INITIAL_VERSION}, last)
+
+        refusal.set_replay("")
+        cluster.run_until(lambda: versions(cluster) == {MAX_VERSION})
+
+
 @pytest.mark.usefixtures("upgraded_cluster")
 def test_a_followers_command_that_needs_a_version_ends_the_wait():
     with store_cluster() as cluster:

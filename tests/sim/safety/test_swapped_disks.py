@@ -317,6 +317,35 @@ def test_admission_waits_for_the_lease_that_the_former_directory_has_granted():
         assert 0 < n1.sessions[n2.id].lease_granted_until <= n1.clock.read()
 
 
+def test_admission_of_a_non_voter_waits_for_no_lease():
+    with WriteScript(timeout=1.0, lease_reads=True) as (script, n1, *_):
+        n4 = script.add_server()
+        n1.raft.add_nonvoter(n4.id, n4.address)
+        script.until(lambda: generation(n1, of=n4))
+        script.run(n1.raft.config.leader_lease_timeout / 2)
+
+        assert generation(n4) == generation(n1, of=n4)
+
+
+def test_request_that_the_former_directory_has_overtaken_is_refused():
+    with WriteScript() as (_, n1, n2, _n3):
+        node, future = context(n1), RaftFuture(context(n1).runtime)
+        node.inbox.put(AdmissionRequested(future, n2.id, 2, False, node.leadership.peers[n2.id].contact - 1))
+
+        assert "no longer waits" in str(future.exception(1)) and generation(n1, of=n2) is None
+
+
+@pytest.mark.parametrize("mark", ["lineage", "cluster_id", None])
+def test_empty_server_waits_for_an_admission_from_any_leader_but_a_go_server(mark):
+    with WriteScript() as (script, n1, n2, _):
+        script.isolate(n2)
+        start_empty(script, n2)
+        request = AppendEntriesRequest(context(n1).header, 2, lineage=b"a" * 16 if mark == "lineage" else b"")
+        request.name_cluster(b"c" * 16 if mark == "cluster_id" else b"")
+
+        assert respond(script, n2, request).success == (mark is None)
+
+
 def test_request_for_an_admission_in_another_term_supersedes_nothing():
     with WriteScript() as (_, n1, n2, _n3):
         future = RaftFuture(context(n1).runtime)

@@ -28,6 +28,7 @@ class Repository:
 class Shop(SqliteFSM):
     schema = "CREATE TABLE sales (n)"
     last, RATES, log = 0, {{"tea": [5]}}, logging.getLogger("shop")
+    basket = None
     {line}
 
     def __init__(self):
@@ -60,6 +61,7 @@ def define(step="pass", script="", line="", migration=""):
         ({"step": "self.new = n"}, '"new"'),
         ({"step": "Shop.last = n"}, '"last"'),
         ({"step": "self.taken.append(n)"}, '"taken"'),
+        ({"step": "if self.basket:\n    self.basket.append(n)"}, '"basket"'),
         ({"step": "rates = self.RATES.get('tea')\nrates[0] = n"}, '"RATES"'),
         ({"step": "next(self.ids), self.dice.random()"}, '"dice", "ids"'),
         ({"script": AUDIT}, '"temp"'),

@@ -59,6 +59,14 @@ def test_request_names_every_member_and_only_the_latest_of_many_former_ones():
     assert {"n1", "old999"} <= sent.keys() and len(sent) < 10
 
 
+def test_request_names_a_former_member_as_soon_as_it_is_listed_again():
+    former = {f"old{number}": LogPosition(3, number) for number in range(1000)}
+    known = KnownGenerations(encode_generations(former), print)
+    assert "old0" not in decode_generations(known.encode(MEMBERS))
+
+    assert "old0" in decode_generations(known.encode(Configuration.of_voters({"old0": "old0:7000"})))
+
+
 @pytest.mark.parametrize(
     ("has_voted", "voters", "first_of_term", "expected"),
     [(True, 3, 2, True), (True, 3, 9, True), (True, 2, 2, True), (True, 2, 3, False), (False, 3, 2, False)],

@@ -57,6 +57,14 @@ def test_slow_run_lengthens_the_pause_and_the_next_timeout():
     assert schedule.begin_period(150) == 120
 
 
+def test_run_that_comes_early_adds_its_pause_to_the_previous_one():
+    schedule = VerificationSchedule(1)
+    for now in 0, 20:
+        schedule.record_hold(now, 1)
+
+    assert (schedule.is_periodic_due(439), schedule.is_periodic_due(440)) == (False, True)
+
+
 def test_runs_of_an_operator_postpone_the_periodic_one_by_two_pauses_at_most():
     schedule = VerificationSchedule(1)
     for _ in range(100):
