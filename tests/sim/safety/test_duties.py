@@ -9,6 +9,7 @@ from decimal import Decimal
 import pytest
 
 from pyraft import (
+    FSM,
     CommandFailedError,
     Config,
     EnqueueTimeoutError,
@@ -268,6 +269,38 @@ def test_the_applications_handler_works_beside_a_gateway(is_handler_first):
             assert other.raft.ask(leader.id, describe_request()).result() == b"pong"
         assert other.raft.ask(leader.id, b"ping").result() == b"pong"
         assert received == [describe_request(), b"ping"]
+
+
+class Hiding(FSM):
+    """An application's wrapper that does not show its ``Sessions`` to the Raft server."""
+
+    def __init__(self):
+        self.hidden = Sessions(Store())
+
+    def apply(self, log):
+        return self.hidden.apply(log)
+
+    def snapshot(self):
+        return self.hidden.snapshot()
+
+    def restore(self, source):
+        self.hidden.restore(source)
+
+
+@pytest.mark.parametrize("is_shut_down", [False, True])
+def test_a_gateway_runs_the_duties_of_hidden_sessions_while_the_server_runs(is_shut_down):
+    with SimCluster(1, 1, fsm=Hiding) as cluster:
+        raft, sessions = cluster.leader().raft, cluster.leader().fsm.hidden
+        assert RaftInternals(raft).duties is None
+        if is_shut_down:
+            raft.shutdown().result()
+
+        Gateway(raft, sessions, runtime=raft._runtime).close()
+
+        if not is_shut_down:
+            cluster.run_until(lambda: sessions.cluster_version == MAX_VERSION)
+            raft.shutdown().result()
+        assert RaftInternals(raft).duties._stopping.wait(0)
 
 
 def test_a_member_without_a_gateway_says_that_it_is_running():
