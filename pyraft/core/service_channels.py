@@ -7,7 +7,7 @@ from typing import Any
 
 from ..configuration import Server
 from ..futures import RaftFuture
-from .app_rpc import AppRpc, Handler, UnknownChannelError
+from .app_rpc import AppRpc, UnknownChannelError
 from .channel import BytesChannel
 from .services import NodeServices
 
@@ -21,6 +21,8 @@ class ServiceChannels:
     Attributes:
         duties: The channel of the duties of ``Sessions``.
         gateway: The channel of the gateway.
+        claims: Returns whether a request on the application's channel is meant for the gateway. It must not block.
+            It is set by the first gateway, and stays when that closes, because requests may still be in flight.
     """
 
     def __init__(self, node: NodeServices, application: AppRpc) -> None:
@@ -28,18 +30,7 @@ class ServiceChannels:
         self._application = application
         self.duties = BytesChannel(node, "duties", None)
         self.gateway = BytesChannel(node, "gateway", None)
-        self._claims: Callable[[bytes], bool] | None = None
-        self._has_had_gateway = False
-
-    def serve_gateway(self, handler: Handler | None, claims: Callable[[bytes], bool] | None) -> None:
-        """Set the listener of the gateway's channel, or remove it.
-
-        Args:
-            claims: Returns whether a request on the application's channel is meant for the gateway. It must not
-                block.
-        """
-        self._has_had_gateway |= handler is not None
-        self.gateway.rpc.handler, self._claims = handler, claims
+        self.claims: Callable[[bytes], bool] | None = None
 
     @property
     def has_gateway(self) -> bool:
@@ -48,7 +39,7 @@ class ServiceChannels:
 
     def receiver_of(self, request: bytes) -> AppRpc:
         """Return the endpoint for a request that has arrived on the application's channel."""
-        claims = self._claims
+        claims = self.claims
         return self.gateway.rpc if claims is not None and claims(request) else self._application
 
     def send(
@@ -56,14 +47,13 @@ class ServiceChannels:
     ) -> None:
         """Like ``AppRpc.send``, but try the application's channel if ``peer`` lacks ``channel``.
 
-        Only a server with a gateway tries that. Its peers have gateways too, whereas those of another server may
-        have a handler of the application there. A gateway that has closed still counts. Otherwise its last
-        requests would fail with ``UnsupportedProtocolError``, which clients do not retry on another member.
+        Only a server that has had a gateway tries that. Its peers have gateways too, whereas those of another server
+        may have a handler of the application there.
         """
 
         def finish(sent: Any) -> None:
             error = sent.exception()
-            if isinstance(error, UnknownChannelError) and self._has_had_gateway:
+            if isinstance(error, UnknownChannelError) and self.claims is not None:
                 self._application.send(peer, data, deadline, future)
             elif error is not None:
                 future.try_set_exception(error)

@@ -345,3 +345,16 @@ def test_closing_a_gateway_does_not_make_the_previous_release_look_unsupported(c
             in_flight = ask(old.id, describe_request(), 1.0)
 
         assert unpack(in_flight.result())["role"] == "leader"
+
+
+@pytest.mark.usefixtures("upgraded_cluster")
+def test_the_application_gets_no_request_that_the_previous_release_sends_to_a_closed_gateway():
+    with store_cluster() as cluster:
+        stopping, old, received = cluster.leader(), follower(cluster), []
+        stopping.raft.answer_with(lambda request: received.append(request) or b"pong")
+        with gateways([stopping]):
+            pass
+
+        assert isinstance(old.raft.ask(stopping.id, describe_request()).exception(), NotDeliveredError)
+        assert old.raft.ask(stopping.id, b"ping").result() == b"pong"
+        assert received == [b"ping"]
