@@ -8,15 +8,10 @@
 set -eu
 
 python=${PYTHON:-python3}
-wanted=1.78.0
+wanted=1.86.1
 
 cd "$(dirname "$0")/.."
 found=$("$python" -c 'from importlib.metadata import version; print(version("grpcio-tools"))' 2>/dev/null || echo none)
-if [ "$found" = none ] && "$python" -c 'import sys; sys.exit(sys.version_info < (3, 15))'; then
-    echo "generate.sh: skipped, because grpcio-tools $wanted has no wheel for this Python; use 3.11 to 3.14" >&2
-    [ "${1:-}" = --check ] && exit 0
-    exit 2
-fi
 if [ "$found" != "$wanted" ]; then
     echo "generate.sh: $python has grpcio-tools $found: install grpcio-tools==$wanted, or set PYTHON" >&2
     exit 2

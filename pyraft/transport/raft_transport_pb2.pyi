@@ -114,7 +114,7 @@ class AppendEntriesResponse(_message.Message):
     promised_ms: int
     awaits_commit: bool
     outcomes: bytes
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., last_log: _Optional[int] = ..., success: bool = ..., no_retry_backoff: bool = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., foreign: bool = ..., promised_ms: _Optional[int] = ..., awaits_commit: bool = ..., outcomes: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., last_log: _Optional[int] = ..., success: _Optional[bool] = ..., no_retry_backoff: _Optional[bool] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., foreign: _Optional[bool] = ..., promised_ms: _Optional[int] = ..., awaits_commit: _Optional[bool] = ..., outcomes: _Optional[bytes] = ...) -> None: ...
 
 class RequestVoteRequest(_message.Message):
     __slots__ = ("rpc_header", "term", "candidate", "last_log_index", "last_log_term", "leadership_transfer", "lineage")
@@ -132,7 +132,7 @@ class RequestVoteRequest(_message.Message):
     last_log_term: int
     leadership_transfer: bool
     lineage: bytes
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., candidate: _Optional[bytes] = ..., last_log_index: _Optional[int] = ..., last_log_term: _Optional[int] = ..., leadership_transfer: bool = ..., lineage: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., candidate: _Optional[bytes] = ..., last_log_index: _Optional[int] = ..., last_log_term: _Optional[int] = ..., leadership_transfer: _Optional[bool] = ..., lineage: _Optional[bytes] = ...) -> None: ...
 
 class RequestVoteResponse(_message.Message):
     __slots__ = ("rpc_header", "term", "peers", "granted")
@@ -144,7 +144,7 @@ class RequestVoteResponse(_message.Message):
     term: int
     peers: bytes
     granted: bool
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., peers: _Optional[bytes] = ..., granted: bool = ...) -> None: ...
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., peers: _Optional[bytes] = ..., granted: _Optional[bool] = ...) -> None: ...
 
 class RequestPreVoteRequest(_message.Message):
     __slots__ = ("rpc_header", "term", "last_log_index", "last_log_term", "lineage")
@@ -168,7 +168,7 @@ class RequestPreVoteResponse(_message.Message):
     rpc_header: RPCHeader
     term: int
     granted: bool
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., granted: bool = ...) -> None: ...
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., granted: _Optional[bool] = ...) -> None: ...
 
 class TimeoutNowRequest(_message.Message):
     __slots__ = ("rpc_header", "term")
@@ -224,7 +224,7 @@ class InstallSnapshotResponse(_message.Message):
     term: int
     success: bool
     foreign: bool
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., success: bool = ..., foreign: bool = ...) -> None: ...
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., success: _Optional[bool] = ..., foreign: _Optional[bool] = ...) -> None: ...
 
 class StandingRequest(_message.Message):
     __slots__ = ("rpc_header", "first_members")
