@@ -97,7 +97,7 @@ def _build_go(binary: Path, folder: str) -> None:
     go = shutil.which("go")
     if go is None:
         raise MissingPeerError(
-            "go was not found: install Go 1.24 or newer, or exclude the Go subjects with --subjects"
+            "go was not found: install Go 1.27 or newer, or exclude the Go subjects with --subjects"
         )
     print("building the Go peer; the first time takes a minute or two", flush=True)
     temporary = binary.with_suffix(".new")

@@ -26,7 +26,7 @@ import (
 
 const header = `# Bytes of the gRPC transport's messages, as the Go library writes them.
 # Made by: cd tests/e2e/interop/go/goldens && go run . > ../../../../unit/transport/golden_grpc.txt
-# github.com/Jille/raft-grpc-transport v1.6.1, github.com/hashicorp/raft v1.7.3
+# github.com/Jille/raft-grpc-transport v1.6.1, github.com/hashicorp/raft v1.8.0
 # Each line: name, hexadecimal bytes ("-" = no bytes).`
 
 func writeGRPC(out io.Writer) {

@@ -14,7 +14,7 @@ import (
 
 const tcpHeader = `# Bytes of the TCP transport's messages with every field filled, as the Go library writes them.
 # Made by: cd tests/e2e/interop/go/goldens && go run . tcp > ../../../../unit/transport/golden_tcp_full.txt
-# github.com/hashicorp/raft v1.7.3, github.com/hashicorp/go-msgpack/v2 v2.1.2
+# github.com/hashicorp/raft v1.8.0, github.com/hashicorp/go-msgpack/v2 v2.1.5
 # Each line: name, hexadecimal bytes: of a request without the byte of its type, of an answer without its error.`
 
 // tcpMessage pairs a message with an empty value of its type to decode into.

@@ -1,6 +1,6 @@
 module raftadmin
 
-go 1.24
+go 1.27
 
 tool github.com/Jille/raftadmin/cmd/raftadmin
 

@@ -1,6 +1,6 @@
 module server
 
-go 1.24
+go 1.27
 
 require (
 	github.com/Jille/raft-grpc-transport v1.5.0
