@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
-      - run: make demo PYTHON=python3.13
-      - run: make test PYTHON=python3.13 ARGS=-ra
+          python-version: "3.15"
+      - run: make demo PYTHON=python3.15
+      - run: make test PYTHON=python3.15 ARGS=-ra
         if: ${{ !cancelled() }}

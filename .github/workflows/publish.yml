@@ -21,9 +21,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: PYTHONPATH=. python tools/check_tag.py "$GITHUB_REF_NAME"
-      - run: make dist PYTHON=python3.11
+      - run: make dist PYTHON=python3.15
       - id: upload
         uses: actions/upload-artifact@v7
         with:

@@ -1,11 +1,11 @@
 # Build from the project root: docker build -t pyraft:local -f examples/deploy/Dockerfile .
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 COPY pyproject.toml setup.cfg README.md LICENSE /src/
 COPY pyraft /src/pyraft
 RUN python -m venv /opt/pyraft
 RUN /opt/pyraft/bin/pip install --no-cache-dir '/src[server]'
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /opt/pyraft /opt/pyraft
 ENV PATH=/opt/pyraft/bin:$PATH
 # With several arenas, glibc can double the member's memory.

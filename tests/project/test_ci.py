@@ -108,6 +108,7 @@ def test_only_a_full_run_has_every_combination(project, is_full):
     assert quick == (["", "-3.99", "-3.100"] if is_full else ["", "-3.100"])
     assert ("python=3.99" in calls) == is_full
     assert ("not version_dependent" in calls) == ("make test-newest ARGS" in calls) != is_full
+    assert bool(re.search(r"^make test-slow VENV=\S*venv-3.100 ", calls, re.MULTILINE)) != is_full
     assert ("make simulate-each simulate " in calls) == is_full
     assert ".ci/run --full " in (PROJECT / ".github/workflows/ci.yml").read_text()
 
@@ -126,8 +127,8 @@ def test_only_a_full_run_has_every_combination(project, is_full):
         ("make simulate*", "simulator"),
         ("make power-loss *", "power-loss"),
         ("make test-lowest *", "lowest"),
-        ("micromamba *=3.100", "quick-3.100"),
-        ("make env *venv-3.100 *", "quick-3.100"),
+        ("micromamba *=3.100", "slow"),
+        ("make env *venv-3.100 *", "slow"),
         ("make test *venv-3.100 *", "quick-3.100"),
         ("make test-newest *venv-3.100 *", "newest"),
         ("make integrations *", "adapters"),
