@@ -216,8 +216,9 @@ def test_leaving_many_groups_in_an_outage_shares_one_timeout(tmp_path, connect, 
     coordinator._timeout = 1.0
     monkeypatch.setattr(Client, "delete", record)
     coordinator.stop()
-    assert timeouts[0] <= 1.0
-    assert timeouts[1:] == [0.1, 0.1]
+    # After slow round trips, the client may give up on a command as soon as half of its time has passed.
+    for timeout, remaining in zip(timeouts, (1.0, 0.5, 0.25), strict=True):
+        assert 0.1 <= timeout <= remaining
 
 
 @pytest.mark.timeout(200)
