@@ -6,8 +6,6 @@ It prints the CPU time and the log entries for each call, of the cases whose nam
 and the callers run in this process, and so does each command, without the start of its interpreter.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

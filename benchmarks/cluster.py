@@ -1,7 +1,5 @@
 """Run workloads on the servers of one subject, and check their results."""
 
-from __future__ import annotations
-
 import math
 import select
 import time

@@ -3,8 +3,6 @@
 The Python servers use this module. benchmarks/go/main.go implements the same protocol.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import traceback

@@ -4,8 +4,6 @@ Unlike a time, a count hardly depends on the machine's load, so it shows small c
 and in the kernel, and is comparable only within one version of Python.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -5,8 +5,6 @@ Run: python -m benchmarks.domain_types [ORDERS]
 The orders are those of the domain model guide. Each figure is the lowest CPU time of three runs.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@
 All members run in this process. The run needs about 1.5 kB of free disk space per row. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

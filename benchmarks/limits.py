@@ -1,7 +1,5 @@
 """Measure the machine's disk and RPC latency, as a baseline for the benchmark results."""
 
-from __future__ import annotations
-
 import os
 import queue
 import statistics

@@ -1,7 +1,5 @@
 """Start and stop the processes of a cluster's members. Every benchmark uses this module."""
 
-from __future__ import annotations
-
 import json
 import os
 import select
@@ -116,7 +114,7 @@ class Member:
         try:
             self.process.stdin.close()
             self.process.wait(20)
-        except (subprocess.TimeoutExpired, BrokenPipeError):
+        except subprocess.TimeoutExpired, BrokenPipeError:
             self.process.kill()
         self._reap()
 

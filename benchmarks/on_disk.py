@@ -5,8 +5,6 @@
 The run needs about seven times the size of the state in free disk space. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

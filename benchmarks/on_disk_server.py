@@ -1,7 +1,5 @@
 """A member with an ``SqliteFSM``, which on_disk.py controls through the protocol in control.py."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

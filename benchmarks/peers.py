@@ -1,7 +1,5 @@
 """Build and install the libraries that pyraft is compared with, under benchmarks/results/."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Benchmark plans. A plan is a list of groups, and a group runs its cases on each of its subjects."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import asdict, dataclass, field, replace

@@ -1,7 +1,5 @@
 """Read kernel counters for processes, disks and the loopback interface. They are available on Linux only."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Format the results of the plan ``published`` as the tables and the plot of the documentation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median

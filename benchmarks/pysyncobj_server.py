@@ -3,8 +3,6 @@
 It runs in a virtual environment that contains PySyncObj but not pyraft.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading
@@ -100,7 +98,7 @@ class RequestHandler:
                 try:
                     library.apply(make()).result(5)
                     return True
-                except (RuntimeError, TimeoutError):
+                except RuntimeError, TimeoutError:
                     continue
             if leader not in (None, dead):
                 return False

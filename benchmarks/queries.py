@@ -1,7 +1,5 @@
 """Compare the members' CPU time for a read of a plain FSM, by ``@query`` and by command, in alternating rounds."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The leader's process sends one command at a time, with random pauses of 10 ms on average.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -1,7 +1,5 @@
 """Measure the gap after a recovery of an SQLite state: ``python -m benchmarks.recovery_gap [MEGABYTES]``."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

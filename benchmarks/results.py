@@ -1,7 +1,5 @@
 """Store session results in an append-only file, so that an interrupted run can resume."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Measure ``pyraft rewind`` beside ``pyraft check --fsm``, and the rebuild of a member from a long log."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

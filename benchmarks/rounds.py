@@ -1,7 +1,5 @@
 """Schedule sessions so that subjects alternate, and retry sessions that fail."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

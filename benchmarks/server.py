@@ -1,7 +1,5 @@
 """A pyraft server process that implements the control protocol in control.py and exits at end of input."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys
@@ -103,7 +101,7 @@ class RequestHandler:
                 try:
                     self._raft.apply(make()).result(1)
                     return True
-                except (RaftError, TimeoutError):
+                except RaftError, TimeoutError:
                     continue
             if self._raft.leader_id not in (None, dead, SETTINGS["id"]):
                 return False

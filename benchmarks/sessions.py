@@ -4,8 +4,6 @@ A session function takes a group, a subject, the round number and an empty direc
 keyed by case name. Any exception, such as WrongResultError, makes the session void.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable
@@ -41,7 +39,7 @@ def load(group: Group, subject: Subject, round: int, folder: Path) -> Metrics:
         try:
             with Cluster(subject, folder / f"after-{len(failed)}", group.servers, group.config) as cluster:
                 _run_cases(cluster, waiting, group, found)
-        except (RuntimeError, TimeoutError):
+        except RuntimeError, TimeoutError:
             case = waiting[0]
             failed.append(case)
             if failed.count(case) > 1:

@@ -5,8 +5,6 @@
 One member's state machine runs in this process, without a log or a network. Filling the table takes minutes.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@ the most anonymous memory that any member has used during the event, and the CPU
 The state `records` is an application's own state machine, and has a table of its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -1,7 +1,5 @@
 """Medians, ranges and confidence intervals. All methods are exact and deterministic."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The JSON argument and the output are the same as those of the Go load generator in go_stores/.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

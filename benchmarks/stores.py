@@ -5,8 +5,6 @@ sends the requests, using HTTP for pyraft and etcd's own client for etcd. The Py
 pyraft's Client with aetcd, and are skipped if aetcd is not installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import importlib.util

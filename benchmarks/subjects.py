@@ -1,7 +1,5 @@
 """The subjects of the benchmarks, and the commands that start their servers."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

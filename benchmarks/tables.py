@@ -1,7 +1,5 @@
 """Format session results as JSON rows and as Markdown tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import Any

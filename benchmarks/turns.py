@@ -3,8 +3,6 @@
 The figures that a round compares are then measured seconds apart, so a drift in the machine's speed cancels out.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

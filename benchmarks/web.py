@@ -1,7 +1,5 @@
 """Measure a FastAPI service whose handlers await ``Raft.apply``, optionally beside another commit."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import select

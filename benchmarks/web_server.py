@@ -1,7 +1,5 @@
 """A member behind FastAPI and uvicorn, which web.py starts as a script with the library on PYTHONPATH."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any, BinaryIO

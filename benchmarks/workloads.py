@@ -5,8 +5,6 @@ Each workload takes an object whose ``apply(command)`` returns a future. It retu
 name gives another unit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 These functions only read the log. docs/design/snapshots-and-restore.md explains the terms, under "Recovery".
 """
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from .configuration import Configuration, decode_configuration, encode_configuration

@@ -5,8 +5,6 @@ and bytes, with keys in alphabetical order. The decoder accepts everything that 
 order, unknown keys, the newer string types and structs encoded as arrays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum

@@ -6,8 +6,6 @@ Field names follow hashicorp/raft. Every request and response carries the sender
 See Figures 2 and 13 of the Raft paper, and sections 9.6 (pre-vote) and 3.10 (TimeoutNow) of the dissertation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Self

@@ -4,8 +4,6 @@ A slow consumer never blocks a pyraft thread. A full observer drops new observat
 leadership subscription keeps only the latest change.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

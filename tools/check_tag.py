@@ -3,8 +3,6 @@
 Run: PYTHONPATH=. python tools/check_tag.py TAG
 """
 
-from __future__ import annotations
-
 import re
 import sys
 

@@ -6,8 +6,6 @@ missing from the package.
 Run: python tools/check_wheel.py
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

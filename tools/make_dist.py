@@ -3,8 +3,6 @@
 Run: python tools/make_dist.py
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

@@ -15,8 +15,6 @@ An interrupted run leaves no stamp file, so the next run repeats the work. This 
 library.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -1,7 +1,5 @@
 """Make the links in README.md absolute for PyPI, which shows that file without the rest of the repository."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -4,8 +4,6 @@ tools/check_wheel.py copies this file out of the project, type-checks it, and ru
 contains only the built package and its dependencies.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import socket
 import sys

@@ -4,8 +4,6 @@ There are two sources: the state that each running server reports, and the logs 
 must agree with the clients and with each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each write increments a unique key, ``client/number``, so a write that is applie
 ``pyraft.Client`` handles leader discovery, retries and deduplication.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from bisect import bisect_left

@@ -4,8 +4,6 @@ Each server runs with ``--until-eof`` and reads a pipe that only this process ho
 exit with the demo, even if the demo is killed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random
@@ -104,7 +102,7 @@ class ServerProcess:
             connection.request("GET", "/v1/status?alone")
             status: Status = json.load(connection.getresponse())
             return status
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return None
         finally:
             connection.close()

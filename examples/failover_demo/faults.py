@@ -1,7 +1,5 @@
 """Inject faults into the cluster and measure how long writes are unavailable after each."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

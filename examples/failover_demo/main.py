@@ -7,8 +7,6 @@ finally kills all servers at once. It then checks the servers' states and their 
 acknowledged write must be present exactly once, in the same order on all servers.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil
@@ -98,7 +96,7 @@ def run(options: argparse.Namespace, screen: Screen, folder: Path) -> list[str]:
         screen.event("clients stopped; verifying the data")
         screen.close()
         result = verify(cluster, clients)
-    except (ClusterError, RaftError, TimeoutError):
+    except ClusterError, RaftError, TimeoutError:
         for server in cluster.servers.values():
             server.abort()
         raise

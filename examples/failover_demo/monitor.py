@@ -1,7 +1,5 @@
 """Poll the status of each server and report leader changes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping

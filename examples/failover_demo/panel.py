@@ -1,7 +1,5 @@
 """The live panel, which shows each server's role and the write throughput."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import deque

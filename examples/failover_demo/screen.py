@@ -4,8 +4,6 @@ On a terminal, a live panel stays at the bottom and events scroll above it. With
 set, or when the output is redirected, the demo prints plain lines without control codes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

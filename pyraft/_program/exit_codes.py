@@ -1,7 +1,5 @@
 """The exit codes, from which a script or a service manager can determine whether a retry is safe."""
 
-from __future__ import annotations
-
 from ..errors import ConfigError, CorruptStoreError, ReplicaDivergedError, StorageError
 
 SUCCESS, NEGATIVE, USAGE, NOT_APPLIED, UNKNOWN, CORRUPT = range(6)

@@ -1,7 +1,5 @@
 """What SIGTERM and Ctrl-C do in each phase of ``pyraft.run``."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Check and convert the arguments of ``Raft`` and its methods."""
 
-from __future__ import annotations
-
 import os
 
 from ..config import Config

@@ -1,7 +1,5 @@
 """The wait with which ``Raft.backup`` ensures that it saves every acknowledged write."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from functools import partial
 from typing import BinaryIO

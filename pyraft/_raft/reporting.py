@@ -1,7 +1,5 @@
 """Describe the members for ``Raft.status`` and ``Raft.stats``."""
 
-from __future__ import annotations
-
 from ..configuration import Configuration
 from ..core.state.leadership import PeerReplication
 from ..status import PeerState, PeerStatus

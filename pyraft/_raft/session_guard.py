@@ -5,8 +5,6 @@ on disk would fall behind. A cluster whose members have all returned to ``Raft.o
 so it keeps running unless one is a retry.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from ..core.node import Node

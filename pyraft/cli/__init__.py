@@ -4,8 +4,6 @@ The commands that talk to a cluster need no optional dependencies, so they work 
 incident. ``serve`` and ``dev`` need the ``server`` extra.
 """
 
-from __future__ import annotations
-
 from .main import main
 
 __all__ = ["main"]

@@ -1,7 +1,5 @@
 """The ``completion`` command, which generates a shell completion script from the argument parser."""
 
-from __future__ import annotations
-
 import argparse
 from argparse import Namespace
 

@@ -1,7 +1,5 @@
 """The ``dev`` command, which runs a local cluster with one process per member until Ctrl-C."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 import subprocess
@@ -150,7 +148,7 @@ def _is_ready(member: _Member) -> bool:
     try:
         connection.request("GET", "/v1/ready")
         return connection.getresponse().status == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
     finally:
         connection.close()

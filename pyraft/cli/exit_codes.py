@@ -1,7 +1,5 @@
 """The exit codes of the commands, and the error that carries one."""
 
-from __future__ import annotations
-
 from .._program.exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE
 
 __all__ = ["CORRUPT", "INTERRUPTED", "NEGATIVE", "NOT_APPLIED", "SUCCESS", "UNKNOWN", "USAGE", "ExitError"]

@@ -1,7 +1,5 @@
 """The ``get``, ``put``, ``delete``, ``add``, ``list`` and ``watch`` commands."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from typing import Any

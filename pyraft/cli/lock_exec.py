@@ -14,8 +14,6 @@ On Linux, the supervisor finds every descendant of the program. Elsewhere, it se
 This file runs as a script, and must not import pyraft.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal
@@ -357,7 +355,7 @@ def _kill(pid: int, number: int) -> bool:
     """Signal a process, or a group if ``pid`` is negative. Return whether the signal was sent."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

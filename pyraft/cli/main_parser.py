@@ -1,7 +1,5 @@
 """The top-level parser, whose help lists the commands by task."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any
 

@@ -3,8 +3,6 @@
 The functions tolerate standard streams that were closed at startup or whose reader has exited.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -54,7 +52,7 @@ def terminal_width(stream: TextIO | None = None) -> int:
     stream = stream or sys.stdout
     try:
         return os.get_terminal_size(stream.fileno()).columns
-    except (OSError, AttributeError):  # An application may have replaced the stream with any writer.
+    except OSError, AttributeError:  # An application may have replaced the stream with any writer.
         return 0
 
 

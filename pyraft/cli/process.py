@@ -1,7 +1,5 @@
 """Process setup for commands: Ctrl-C, SIGHUP and a usable temporary directory."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

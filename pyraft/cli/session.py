@@ -4,8 +4,6 @@ The session deduplicates retries, so a write whose response was lost is simply s
 the request body rather than in the URL, which a proxy might rewrite.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The client needs none of pyraft's optional dependencies.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ..runtime.lazy import load_module

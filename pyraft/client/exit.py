@@ -5,8 +5,6 @@ stay held until the session expires. The clients are not closed, because that wo
 application's own daemon threads.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

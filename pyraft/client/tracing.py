@@ -4,8 +4,6 @@ Commands are sent in batches, so a request belongs to the trace of its first tra
 traces of the others.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Runs a client's updates of one key in turn. Side by side, n updates would conflict about n * n / 2 times."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 hashicorp/raft and the versions of pyraft that lack a channel reject its requests without any effect.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -6,8 +6,6 @@ The sending side is ``ask_peer`` in transport/base.py. A request that names no c
 is left to ``ForeignLogFilter``.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..messages import (

@@ -1,7 +1,5 @@
 """The context that the main thread's roles and RPC handlers operate on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf

@@ -29,8 +29,6 @@ These rules keep a round from holding up a thread:
 Source: dissertation §6.4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -319,7 +317,7 @@ class DirectReads:
             channel.request, channel.generations = request.name_generations(generations), generations
         try:
             channel.pipeline.send(channel.request)
-        except (RaftError, OSError):
+        except RaftError, OSError:
             self._on_error(channel)
         finally:
             channel.is_sending = False

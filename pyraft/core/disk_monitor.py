@@ -7,8 +7,6 @@ replaces deleted snapshots while the state is still in memory. The thread also r
 divergence_monitor.py.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -14,8 +14,6 @@ lease reads are disabled and no grant can be active, the follower's functions do
 Source: dissertation §6.4.1.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ..messages import ASKS_FOR_LEASE, GIVES_LEASE_BACK, AppendEntriesRequest

@@ -1,7 +1,5 @@
 """Startup, failure handling and shutdown of a server's background threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..errors import NodeFailedError

@@ -1,7 +1,5 @@
 """The ``embed`` function, which validates its arguments and describes the member to the supervisor."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -302,7 +300,7 @@ def _location(name: str) -> Any:
     """Return where the top-level package of "module:Class" is, without importing it."""
     try:
         return real_paths(find_spec(name.partition(":")[0].partition(".")[0]))
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None  # The member reports the import error.
 
 

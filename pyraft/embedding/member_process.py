@@ -1,7 +1,5 @@
 """The supervisor's handle to the member's process."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 Each adapter is a submodule that needs the extra of the same name. The rest of pyraft never imports them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -103,7 +101,7 @@ def parse_seconds(name: str, value: object, minimum: float = 0.1, maximum: float
     """
     try:
         seconds = float(value) if isinstance(value, str | int | float) and type(value) is not bool else inf
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         seconds = inf
     if not minimum <= seconds <= maximum:
         raise ConfigError(f"{name} must be between {minimum:g} and {maximum:g} seconds, got {value!r:.80}")

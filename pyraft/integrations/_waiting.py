@@ -1,7 +1,5 @@
 """Blocking waits for adapters whose host interface is synchronous."""
 
-from __future__ import annotations
-
 from concurrent.futures import wait
 from typing import TYPE_CHECKING, TypeVar, cast
 

@@ -4,8 +4,6 @@ Use ``LMDBStore`` in production and ``InmemStore`` in tests. ``LogCache`` can wr
 package is imported only when ``LMDBStore`` is first accessed.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ..runtime.lazy import load_module

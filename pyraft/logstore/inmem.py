@@ -3,8 +3,6 @@
 Nothing survives the process, so a server that uses this store can vote twice in one term if it restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Opening an ``LMDBStore`` writes to the lock file, repairs files and removes left
 investigates a failure must leave the directory exactly as it is.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

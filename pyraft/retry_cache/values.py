@@ -1,7 +1,5 @@
 """The encoding of requests and results, which is the same on every member."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

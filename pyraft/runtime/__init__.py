@@ -3,8 +3,6 @@
 Custom transports and stores can use a ``Runtime`` too, which lets them run in the simulator.
 """
 
-from __future__ import annotations
-
 from .process import ForkGuard
 from .threads import (
     CallerSignal,

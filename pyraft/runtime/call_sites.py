@@ -4,8 +4,6 @@ Such code cannot read the future that the call returns, so it is certainly wrong
 be a check for None.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 from types import CodeType, FrameType

@@ -4,8 +4,6 @@ The clocks are real, so only log lines may depend on them. The record of calls b
 as the GIL does: one server's state machine delays the other servers too.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

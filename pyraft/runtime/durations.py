@@ -1,7 +1,5 @@
 """Durations as people write them: seconds, a ``timedelta``, or text such as ``1h30m``."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeAlias

@@ -4,8 +4,6 @@ The standard library's ``ThreadPoolExecutor`` keeps the interpreter alive until 
 executors do not, so a script exits even if it returns or raises without shutting down its servers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future

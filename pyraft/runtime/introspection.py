@@ -1,7 +1,5 @@
 """Inspect the application's functions without running them."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -82,7 +80,7 @@ def look_up(scope: Mapping[str, Any], name: str) -> Any:
             # ``lazy import package.module`` leaves no placeholder in the package.
             if name not in scope and f"{scope.get('__name__')}.{name}" in sys.lazy_modules:
                 return getattr(sys.modules.get(scope["__name__"]), name)
-        except (ImportError, AttributeError):  # The module may exist only for type checkers.
+        except ImportError, AttributeError:  # The module may exist only for type checkers.
             return None
     return value
 

@@ -1,7 +1,5 @@
 """The import behind the names that pyraft's packages load on first use."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from types import ModuleType
 

@@ -1,7 +1,5 @@
 """Optional methods, whose defaults the server replaces with something cheaper than a call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

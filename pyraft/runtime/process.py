@@ -4,8 +4,6 @@ pyraft needs operating system threads and the GIL. Without these checks, an unsu
 fail immediately. The server would hang or hold elections indefinitely without reporting an error.
 """
 
-from __future__ import annotations
-
 import _thread
 import mmap
 import os

@@ -4,8 +4,6 @@ DNS often fails together with the leader's machine, which is when everyone needs
 known addresses of a name therefore never expire. They may be stale, so the caller must check who responds.
 """
 
-from __future__ import annotations
-
 import encodings.idna  # noqa: F401  (otherwise the first lookup imports it on a background thread)
 import socket
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Decoding the text files that people write."""
 
-from __future__ import annotations
-
 from os import PathLike
 
 from ..errors import ConfigError

@@ -1,7 +1,5 @@
 """Unix domain sockets that only their owner can use, at paths of any length."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -14,8 +14,6 @@ lanes are also recovered: a pyraft thread calls ``WakeupChain.poll`` periodicall
 occasionally checks for itself.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Decide how a server's client port is protected, and refuse one that the network could use or overhear."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from .._addresses import listens_on_loopback, split_address, unix_path

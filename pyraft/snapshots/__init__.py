@@ -4,8 +4,6 @@ Use ``FileSnapshotStore`` in production, ``InmemSnapshotStore`` in tests, and ``
 servers that need no snapshots. ``FileSnapshotStore`` is imported on first access.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ..runtime.lazy import load_module

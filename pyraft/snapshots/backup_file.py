@@ -10,8 +10,6 @@
 These functions need no running server, and hold only one chunk of the file in memory at a time.
 """
 
-from __future__ import annotations
-
 import errno
 import glob  # noqa: F401  (otherwise pathlib imports it on a background thread, from Python 3.15)
 import io
@@ -382,7 +380,7 @@ def _lock(fd: int) -> bool:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
-    except (ImportError, OSError):  # The platform or file system does not support locks.
+    except ImportError, OSError:  # The platform or file system does not support locks.
         return False
     return True
 

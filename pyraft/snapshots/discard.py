@@ -1,7 +1,5 @@
 """A snapshot store that keeps nothing, for servers whose entire history fits in the log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import BinaryIO
 

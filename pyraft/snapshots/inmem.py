@@ -1,7 +1,5 @@
 """An in-memory snapshot store, for tests, simulations and state that can be lost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ ordinary class into a state machine. ``Sessions`` wraps any state machine and de
 ``SqliteFSM`` keeps its state in an SQLite database on disk.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ..runtime.lazy import load_module

@@ -11,8 +11,6 @@ A new verb needs a new cluster version in its definition, and an existing verb m
 the servers that reject a command would diverge from those that apply it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from math import ceil

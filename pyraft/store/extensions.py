@@ -20,8 +20,6 @@ Entries without these extensions and older snapshots still work, and a state wit
 is stored in your state machine's own format.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from ..errors import ConfigError

@@ -1,7 +1,5 @@
 """The only way from a state machine to ``_duties``, which imports ``Raft`` and is loaded when a server needs it."""
 
-from __future__ import annotations
-
 from ..fsm import FSM, BackgroundDuties
 from ..runtime.lazy import load_module
 

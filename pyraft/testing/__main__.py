@@ -6,8 +6,6 @@ is incomplete. Coverage is complete when the seeds have together reached every s
 tracks, such as a log compaction or a crash between two related disk writes.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -4,8 +4,6 @@ Each contract is a function whose docstring states the requirement and why Raft 
 come from the Raft paper and from hashicorp/raft's LogStore interface (log.go).
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each contract is a function whose docstring states the requirement and why Raft 
 come from §7 of the Raft paper and from hashicorp/raft's SnapshotStore interface (snapshot.go).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

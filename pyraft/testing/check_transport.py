@@ -6,8 +6,6 @@
 Each contract is a function whose docstring states the requirement.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

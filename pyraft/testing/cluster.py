@@ -15,8 +15,6 @@ The server and network operations are inherited from ``BaseCluster`` in ``harnes
 defined here because it and ``SimCluster`` refer to each other.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 from abc import ABC, abstractmethod

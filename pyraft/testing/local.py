@@ -1,7 +1,5 @@
 """A cluster of in-memory servers that run on real threads in the current process."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, wait

@@ -13,8 +13,6 @@ The code that draws, validates, reads and writes scenarios is kept in one module
 change in each of those places.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 from collections.abc import Callable, Container, Iterable

@@ -1,7 +1,5 @@
 """The simulator's built-in key-value state machines, with their model and command helpers."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The transport interface and the built-in gRPC, TCP and in-memory transports."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ..runtime.lazy import load_module

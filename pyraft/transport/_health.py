@@ -8,8 +8,6 @@ A probe cannot tell a dead connection from a congested link or a paused peer, so
 a request that was sent before it. See "Dead connections" in docs/design/wire.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

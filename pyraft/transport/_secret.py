@@ -4,8 +4,6 @@ The CA's key and name are a wire format, because members of different releases m
 docs/design/wire.md specifies both.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Iterable, Sequence

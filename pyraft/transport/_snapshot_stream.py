@@ -5,8 +5,6 @@ one chunk per credit. The receiver queues chunks until its handler reads them. T
 chunks in order and grants the sender a credit whenever there is capacity for another chunk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import BinaryIO
 

@@ -1,7 +1,5 @@
 """The interface for carrying Raft RPCs between servers. Subclass ``Transport`` to add a transport."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A message is a type byte followed by the msgpack map that ``TcpTransport`` sends
 its request plus ``_RESPONSE``.
 """
 
-from __future__ import annotations
-
 from io import BytesIO
 
 from ..errors import RaftError, TransportError, UnsupportedProtocolError

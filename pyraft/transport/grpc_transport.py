@@ -17,8 +17,6 @@ To avoid leaking threads, unary RPCs have deadlines, a callback wakes each worke
 and all workers are daemon threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

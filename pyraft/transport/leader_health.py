@@ -5,8 +5,6 @@ server of a cluster and send their RPCs to the healthy one. Each watcher occupie
 long as it is connected, so the number of watchers is limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Protocol
 

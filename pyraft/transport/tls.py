@@ -3,8 +3,6 @@
 ``Certificates`` reloads the settings when their files change and warns before a certificate expires.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

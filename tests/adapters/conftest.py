@@ -1,7 +1,5 @@
 """Servers for the tests of the adapters."""
 
-from __future__ import annotations
-
 import hashlib
 from types import SimpleNamespace
 

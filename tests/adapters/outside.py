@@ -1,7 +1,5 @@
 """Run another project's tests, or the examples in the docs, in a child process."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -169,7 +169,7 @@ def test_rows_56_57_and_90_transfer_reaches_its_target_during_writes(size):
                 number += 1
                 try:
                     cluster.leader().raft.apply(b"w%d" % number).result(WAIT_TIMEOUT)
-                except (NotAppliedError, OutcomeUnknownError):
+                except NotAppliedError, OutcomeUnknownError:
                     pass
                 except Exception as error:
                     unexpected.append(error)

@@ -1,7 +1,5 @@
 """Fixtures for tests with servers and clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Client

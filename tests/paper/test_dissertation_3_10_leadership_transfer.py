@@ -1,7 +1,5 @@
 """Dissertation §3.10: leadership transfer loses no entries and times out if the target does not take over."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import (

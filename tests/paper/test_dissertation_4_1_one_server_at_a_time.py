@@ -1,7 +1,5 @@
 """Dissertation §4.1, figures 4.1 to 4.3: single-server membership changes keep quorums overlapping."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

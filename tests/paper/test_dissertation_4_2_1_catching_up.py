@@ -1,7 +1,5 @@
 """Dissertation §4.2.1, figures 4.4 and 4.5: a new server catches up before it counts toward the quorum."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Configuration, EnqueueTimeoutError, Suffrage

@@ -1,7 +1,5 @@
 """Dissertation §4.2.2: a leader that removes itself leads until the change commits, without counting itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Configuration

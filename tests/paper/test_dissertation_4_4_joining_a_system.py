@@ -1,7 +1,5 @@
 """Dissertation §4.4 and §4.1: bootstrapping a cluster, and joining one without knowing its members."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import CantBootstrapError, Configuration, NotVoterError

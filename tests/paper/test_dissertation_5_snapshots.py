@@ -1,7 +1,5 @@
 """Dissertation chapter 5, figures 5.2 and 5.3: snapshots of memory-based state machines."""
 
-from __future__ import annotations
-
 import io
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Dissertation §6.4: linearizable reads with a read index, on the leader and on followers."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Configuration, NotLeaderError, ReadTimeoutError, Suffrage

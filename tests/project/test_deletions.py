@@ -1,7 +1,5 @@
 """The make targets delete only what they created. Each test works on a temporary copy of the tools."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Consistency checks for the repository's files, make targets and package metadata."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Check that ``import pyraft`` is lazy and still exposes every public name."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import pydoc

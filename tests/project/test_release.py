@@ -1,7 +1,5 @@
 """The files that a release changes agree with ``__version__``, and only a release can be published."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

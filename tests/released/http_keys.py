@@ -5,8 +5,6 @@
 Uses only the public API and the checkout's test support, so that it also runs against a new release.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -8,8 +8,6 @@ of each, and in ``released.json`` what that state itself reads there.  Uses noth
 and so makes the data of every later format as well.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

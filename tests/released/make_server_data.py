@@ -7,8 +7,6 @@ Each server writes one round, takes a backup and a snapshot, writes another roun
 which stand for a released application: do not adapt them to later code.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import os

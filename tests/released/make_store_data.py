@@ -6,8 +6,6 @@ The server exits without shutting down. Both its snapshot and the log after it c
 queues. ``released.json`` in the archive records the state at the backup and at the end.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Data written by a release opens intact and accepts new writes. make_data.py created the archives."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tarfile

@@ -9,7 +9,7 @@ from tests.support.project import PROJECT
 def exists(name):
     try:
         resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

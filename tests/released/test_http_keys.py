@@ -1,7 +1,5 @@
 """A cluster still serves every JSON key and metric of the previous release. New ones may be added."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

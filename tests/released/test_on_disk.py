@@ -1,7 +1,5 @@
 """Directories of an on-disk state machine, and the releases that have no such state machines."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

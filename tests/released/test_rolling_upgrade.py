@@ -1,7 +1,5 @@
 """Rolling upgrades from the previous release and back, one server at a time, while clients write."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """The directories and backups of released servers open intact and accept writes. make_server_data.py wrote them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tarfile

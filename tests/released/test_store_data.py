@@ -1,7 +1,5 @@
 """The directory and the backup of a released key-value store open intact. make_store_data.py wrote them."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from contextlib import contextmanager

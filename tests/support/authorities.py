@@ -1,7 +1,5 @@
 """Certificate authorities that issue named certificates, made with the openssl command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pyraft.transport import Tls

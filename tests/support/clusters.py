@@ -4,8 +4,6 @@ A cluster is settled when a test receives it, and its timers outlast a stall of 
 All helpers wait for conditions instead of sleeping for a fixed time.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil
@@ -449,7 +447,7 @@ class Cluster:
                 self.leader(among).raft.apply(command, timeout=WAIT_TIMEOUT).result(timeout=WAIT_TIMEOUT)
             except NotAppliedError:
                 continue
-            except (OutcomeUnknownError, RaftShutdownError):
+            except OutcomeUnknownError, RaftShutdownError:
                 pass  # the command may still be applied, so do not reuse its number
             else:
                 self.acknowledged.append(command)

@@ -1,7 +1,5 @@
 """A simulated cluster whose members can run different versions of a class."""
 
-from __future__ import annotations
-
 from pyraft import CommandFailedError, Sessions
 from pyraft.store import encode_call, read_answer
 from pyraft.store.domain.calls import MARK

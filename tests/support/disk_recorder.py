@@ -1,7 +1,5 @@
 """An on-disk state machine in one file, and a single server that runs it."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Sessions in a simulated cluster, and the restores, failovers and restarts that disrupt them."""
 
-from __future__ import annotations
-
 import io
 
 from pyraft.store import read_answer

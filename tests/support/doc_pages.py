@@ -1,7 +1,5 @@
 """The hand-written documentation pages, and the programs in them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.markdown import Block, blocks_of

@@ -1,7 +1,5 @@
 """A replicated class that stores any value, and values that test its limits."""
 
-from __future__ import annotations
-
 from pyraft import Replicated, command, query
 
 

@@ -1,7 +1,5 @@
 """Helpers for tests of ``pyraft.embed``."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

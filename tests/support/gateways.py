@@ -1,7 +1,5 @@
 """Simulated clusters with a gateway on each member."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 from pyraft import SessionEndedError

@@ -3,8 +3,6 @@
 A phase is named after the step for which the operation waits. In the phase "free", nothing holds it.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from io import BytesIO

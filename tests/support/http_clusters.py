@@ -1,7 +1,5 @@
 """In-process clusters that serve the HTTP API."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """HTTP proxies that lose responses, reject requests or rewrite paths."""
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

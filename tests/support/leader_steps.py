@@ -1,7 +1,5 @@
 """A leader that tests drive step by step, with no other threads and with simulated peers."""
 
-from __future__ import annotations
-
 from pyraft.configuration import Configuration
 from pyraft.core.leader.leader import Leader
 from pyraft.core.rules.membership import MembershipChange

@@ -1,7 +1,5 @@
 """Helpers for logs in the notation of the paper's figures: one digit per entry, giving its term."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from pyraft.core.rules.election import LogPosition

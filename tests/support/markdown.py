@@ -1,7 +1,5 @@
 """A parser for the fenced code blocks of Markdown pages."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Single-server fixtures: a threadless node for handler tests, and a running server with scripted peers."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Sequence

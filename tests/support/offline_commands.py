@@ -1,7 +1,5 @@
 """Helpers for the CLI commands that work on a data directory."""
 
-from __future__ import annotations
-
 import os
 
 from pyraft.cli import main

@@ -1,7 +1,5 @@
 """Pacing for background load, which would otherwise take the CPU from servers that are starting."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The quick part is selected by path, because importing all test files would use much of its two minutes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -3,8 +3,6 @@
 Checking that a port is unused is not enough: its server may not have started yet, or may be restarting.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

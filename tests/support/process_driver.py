@@ -3,8 +3,6 @@
 The other end is server_process.py, or server.py or go/server/main.go in tests/e2e/interop/.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess
@@ -66,7 +64,7 @@ class Process:
             try:
                 self._process.stdin.write(json.dumps({"n": number, "do": do, "with": arguments}) + "\n")
                 self._process.stdin.flush()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 pass  # The pipe is broken or closed; the reader thread fails all pending futures.
         return future
 

@@ -1,7 +1,5 @@
 """Test clusters whose servers run as subprocesses. No subprocess outlives its cluster."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

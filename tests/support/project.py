@@ -1,7 +1,5 @@
 """The project's directory, and subprocesses that import pyraft from it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -4,8 +4,6 @@ Messages and disks take microseconds, so no timer fires until a script calls ``r
 keeps its role and its open rounds, and only the rule under test stands between it and a stale read.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Helpers for tests of ``check_release``, and a small state machine to record."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

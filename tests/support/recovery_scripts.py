@@ -4,8 +4,6 @@ A procedure prepares its cluster, calls ``disturb`` with the server that does th
 It returns a function that tells whether the work is complete.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Config

@@ -1,7 +1,5 @@
 """The commits and the source code of released versions."""
 
-from __future__ import annotations
-
 import atexit
 import compileall
 import fcntl

@@ -1,7 +1,5 @@
 """A simulated cluster for scripts that interrupt a user restore, and the means to hold an operation in a phase."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from functools import partial
 

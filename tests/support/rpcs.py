@@ -1,7 +1,5 @@
 """Requests and handlers for tests of the network transports."""
 
-from __future__ import annotations
-
 from queue import Queue
 
 from pyraft.configuration import Configuration, Server

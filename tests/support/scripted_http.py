@@ -1,7 +1,5 @@
 """A scripted HTTP server for tests of the client."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

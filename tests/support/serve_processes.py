@@ -1,7 +1,5 @@
 """Members that run as ``pyraft serve`` subprocesses, and their clients."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal
@@ -139,7 +137,7 @@ class Writer(threading.Thread):
                 response = send_http(
                     server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number
                 )
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 time.sleep(0.02)  # Do not spin while the members restart.
                 continue
             if response.status == 204:
@@ -149,7 +147,7 @@ class Writer(threading.Thread):
 def is_ready(server):
     try:
         return send_http(server, "GET", "/v1/ready").status == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

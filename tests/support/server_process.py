@@ -3,8 +3,6 @@
 The process exits when stdin is closed, so it never outlives the test that started it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging
@@ -142,7 +140,7 @@ class CommandHandler:
             self._raft.apply(b"%d" % number, timeout=WAIT_TIMEOUT).result(timeout=WAIT_TIMEOUT)
         except NotAppliedError:
             return "not applied"
-        except (OutcomeUnknownError, RaftShutdownError):
+        except OutcomeUnknownError, RaftShutdownError:
             return "unknown"
         return "ok"
 

@@ -1,7 +1,5 @@
 """Drivers that apply session commands directly to a state machine."""
 
-from __future__ import annotations
-
 import msgpack
 
 from pyraft import FSM, Log, Sessions, Store

@@ -1,7 +1,5 @@
 """Sessions around an on-disk state machine whose disk is kept in memory."""
 
-from __future__ import annotations
-
 import io
 
 from pyraft import BatchingFSM, FSMSnapshot, Log, LogType, OnDiskFSM, Sessions

@@ -1,7 +1,5 @@
 """A domain model in two class versions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal

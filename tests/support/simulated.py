@@ -1,7 +1,5 @@
 """The configuration of simulated clusters, and shortcuts for driving them."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Config

@@ -1,7 +1,5 @@
 """An on-disk ledger for simulated clusters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers for simulations of reads during a restore."""
 
-from __future__ import annotations
-
 import io
 
 from pyraft.configuration import Configuration

@@ -1,7 +1,5 @@
 """A ``SqliteFSM`` behind ``Sessions`` that receives its entries from the test instead of a cluster."""
 
-from __future__ import annotations
-
 from pyraft import Log, LogType, Sessions
 from pyraft.fsm import capture_digest, disk_state
 from pyraft.store import encode_call, encode_migration, extensions

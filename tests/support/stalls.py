@@ -3,8 +3,6 @@
 Usage: ``python -m tests.support.stalls SEED COMMAND...``. It needs Linux.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Minimal state machines and snapshots, both correct and faulty."""
 
-from __future__ import annotations
-
 from pyraft import FSM, FSMSnapshot
 from tests.support.clusters import Recorder
 

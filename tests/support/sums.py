@@ -1,7 +1,5 @@
 """A state machine that passes the conformance checks, and commands for it."""
 
-from __future__ import annotations
-
 import json
 
 from pyraft import FSM

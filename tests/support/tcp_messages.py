@@ -1,7 +1,5 @@
 """Sample messages for the TCP codec, which are compared with Go's encoding."""
 
-from __future__ import annotations
-
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.log import Log, LogType
 from pyraft.messages import (

@@ -1,7 +1,5 @@
 """Run a subprocess in its own pseudo-terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

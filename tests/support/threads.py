@@ -1,7 +1,5 @@
 """Thread helpers that capture the return value or exception of a function."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

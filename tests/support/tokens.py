@@ -1,7 +1,5 @@
 """Access tokens for tests."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A simulated cluster in which the test decides who campaigns and which messages arrive, and writes are audited."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The ``accept`` command, which lets a stopped server that refuses calls serve the state that it has."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from contextlib import ExitStack
 

@@ -4,8 +4,6 @@ The lines go to a temporary file first. A transfer that fails can thus start ove
 corrupt backup prints nothing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -151,7 +149,7 @@ def _read_backup(path: str, prefix: str, spool: BinaryIO) -> int:
                     for key, cell, ttl in _keys(state):
                         if key.startswith(prefix):
                             spool.write(encode_line(key, cell, ttl))
-                except (CorruptStoreError, UnsupportedProtocolError):
+                except CorruptStoreError, UnsupportedProtocolError:
                     _verify_checksum(state)  # A wrong checksum explains the error, and replaces it.
                     raise
                 _verify_checksum(state)

@@ -1,7 +1,5 @@
 """Loading the application's factories, for ``embed`` and for the commands that open custom stores."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The earlier states that a stopped server's snapshots and log, and a backup, can rebuild."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace

@@ -4,8 +4,6 @@ The entire input is validated first, and staged in a temporary SQLite database. 
 without holding them in memory, and lets the input be a pipe.
 """
 
-from __future__ import annotations
-
 import io
 import signal
 import sqlite3

@@ -3,8 +3,6 @@
 Stored logs and snapshots depend on that behavior, so it cannot be corrected.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The ``queue`` and ``locks`` commands."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -3,8 +3,6 @@
 The directory is always locked before a factory runs, because a custom store may have no lock of its own.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """A transport that calls the ASGI application of a server in the same process, without a socket."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress

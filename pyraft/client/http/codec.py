@@ -1,7 +1,5 @@
 """Decoding of session and read responses. This module loads msgpack and the store."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from typing import Any
 

@@ -6,8 +6,6 @@ email package, which takes longer than a server needs for a read.
 All waiting happens in ordinary socket calls with a timeout, so that gevent and eventlet can patch them.
 """
 
-from __future__ import annotations
-
 import re
 import select
 import selectors
@@ -188,7 +186,7 @@ class Connection:
                 with selectors.DefaultSelector() as selector:
                     selector.register(self._sock, selectors.EVENT_READ)
                     return bool(selector.select(0))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return True
 
     def interrupt(self) -> None:

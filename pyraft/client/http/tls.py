@@ -1,7 +1,5 @@
 """TLS contexts for client connections. Imported only when TLS is used, because it is slow to load."""
 
-from __future__ import annotations
-
 import ssl
 
 from ...runtime import Runtime

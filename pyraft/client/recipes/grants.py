@@ -7,8 +7,6 @@ The cluster identifies each request by a ticket number. If the caller cancels be
 grant is released on arrival. A lagging server may report tickets that have ended; they are ignored.
 """
 
-from __future__ import annotations
-
 import warnings
 from base64 import b64decode
 from collections.abc import Callable, Generator, Mapping
@@ -527,7 +525,7 @@ class GrantTracker:
             for _, *fields in grants:
                 # A poll does not say whether a receipt is needed, but an extra one is harmless.
                 self.on_grant(GrantState(*fields)._replace(needs_receipt=True))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             pass  # The response is not from a pyraft server.
 
     def _on_session_end(self, session: int) -> None:

@@ -1,7 +1,5 @@
 """Reads a list of keys or of dead letters as it was at one log index, whatever its size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

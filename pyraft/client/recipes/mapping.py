@@ -1,7 +1,5 @@
 """A dict-like view of the key-value store, with reads from a local cache."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The request behind ``Client.migrate``. It is safe to repeat, so it needs no session."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from ...errors import (

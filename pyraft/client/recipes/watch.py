@@ -1,7 +1,5 @@
 """Watches: streams of changes to the key-value store."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from base64 import b64decode
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ An exception's traceback references the frames of this module, and would keep al
 their locals. Each method therefore clears its locals before it returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 See docs/design/on-disk-state.md.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterator, Mapping

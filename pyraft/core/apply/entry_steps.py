@@ -1,7 +1,5 @@
 """The steps that are the same whether commands are applied one by one or in batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

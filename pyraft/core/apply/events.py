@@ -1,7 +1,5 @@
 """The events in the FSM thread's inbox."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, BinaryIO, NamedTuple

@@ -8,8 +8,6 @@ The entries can overtake the response. Until it arrives, the outcome of every en
 commands is kept, so the FSM never waits for the network and the entries need no mark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Protocol

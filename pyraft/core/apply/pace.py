@@ -1,7 +1,5 @@
 """The measured speed of the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

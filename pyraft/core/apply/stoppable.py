@@ -1,7 +1,5 @@
 """The source of a restore, through which a shutdown can interrupt it."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, cast

@@ -1,7 +1,5 @@
 """What the FSM thread is doing, and whether it must stop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

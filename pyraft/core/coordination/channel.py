@@ -1,7 +1,5 @@
 """The requests with which members coordinate membership changes and leader priorities."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...errors import TransportError

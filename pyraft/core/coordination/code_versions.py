@@ -1,7 +1,5 @@
 """Ask every member for the ``code_version`` of its state machine. See docs/design/releases.md."""
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

@@ -4,8 +4,6 @@ A member has no outcomes for the entries in the state that it started from. It m
 release of the application, so a server that applies them later can only compare the resulting states.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ...futures import RaftFuture

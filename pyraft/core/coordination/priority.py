@@ -5,8 +5,6 @@ lasting claim with an ordinary leadership transfer. Elections are unaffected, an
 sends nothing.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 Each call runs on a ``members-<n>`` thread.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Ask a member whether its state machine has client sessions. A member from ``Raft.open`` has no gateway to ask."""
 
-from __future__ import annotations
-
 from ...configuration import Server
 from ...errors import UnsupportedProtocolError
 from ...fsm import contains_sessions

@@ -4,8 +4,6 @@ The leader keeps nothing between two requests, so any later leader can continue.
 of its own, and every wait is bounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import astuple
 from typing import Any
@@ -67,7 +65,7 @@ class StepRunner:
         """
         try:
             return self._advance(request)
-        except (NotLeaderError, RaftShutdownError):
+        except NotLeaderError, RaftShutdownError:
             return {"leader": self._node.state.leader}
         except RaftError as error:
             name = next((name for name, kind in ERRORS.items() if isinstance(error, kind)), "other")

@@ -4,8 +4,6 @@ An entry cannot be withdrawn. Under lasting overload, each one would be applied 
 linearizable reads would wait just as long. A command that waits outside the log can still fail as not applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The timeout of a forwarded request. Safety does not depend on it. Forwarder thread only."""
 
-from __future__ import annotations
-
 from ..context import NodeContext
 
 _MIN_BYTES_PER_SECOND, _MAX_BYTES_PER_SECOND = 16 * 1024, 1024 * 1024

@@ -12,8 +12,6 @@ A request is a header, the sizes of each command's data and extensions, and thei
 bytes in requests and responses.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import partial
 from itertools import accumulate, pairwise

@@ -4,8 +4,6 @@ The sender sees only the response to the last copy. That response must not say "
 was applied, so the record of requests outlasts the receiver's leadership. It does not survive a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial

@@ -7,8 +7,6 @@ delays its request until about the end of the write.
 Forwarder thread only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 from ..context import NodeContext

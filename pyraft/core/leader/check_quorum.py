@@ -9,8 +9,6 @@ Main thread only.
 Source: dissertation §6.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

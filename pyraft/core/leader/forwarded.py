@@ -7,8 +7,6 @@ These commands bypass the proposal queue, which outlives a term. A sender retrie
 its commands must be appended in the term that it names or never.
 """
 
-from __future__ import annotations
-
 from ...errors import NotLeaderError
 from ...log import COMMAND, EntryEncoder, Log
 from ..context import NodeContext

@@ -3,8 +3,6 @@
 Main thread only.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol

@@ -9,8 +9,6 @@ may have died since, and a new leader starts with a fresh contact time for every
 Main thread only.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ...configuration import Configuration, Server

@@ -4,8 +4,6 @@ Main thread only; the snapshot thread copies the state. Commands and membership 
 reported and retried instead of stopping the server, because this may be the last copy of the state.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ...futures import IndexFuture

@@ -5,8 +5,6 @@ Main thread only. The leader rejects proposals during a transfer.
 Source: dissertation §3.10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

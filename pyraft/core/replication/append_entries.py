@@ -8,8 +8,6 @@ log (see ``state/leadership.py``).
 not have to wait for the replicator thread to wake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -9,8 +9,6 @@ stalls. Combining throttled reads into larger requests does not help, because th
 in one burst and may share CPU cores with the leader.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Any, NamedTuple

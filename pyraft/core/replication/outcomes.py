@@ -10,8 +10,6 @@ changes, and ends when the member has been rebuilt or its state is verified. See
 The leader keeps no cursor, so a peer that restarts and replays its log is compared again.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -84,7 +82,7 @@ class OutcomeCheck:
                 return b""
             bounds = unpack_from(f">{count}Q", request, _REQUEST.size)
             disputes = _decode(request[_REQUEST.size + 8 * count :])
-        except (StructError, ValueError):
+        except StructError, ValueError:
             return b""
         digests = [history.digest(after, last) for after, last in pairwise(bounds)]
         if digests and None not in digests and scheme == history.scheme:

@@ -1,7 +1,5 @@
 """The interface of a role, and the request handling that all roles share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Protocol

@@ -4,8 +4,6 @@ A majority of the survivors may lack a write that another survivor has, so the f
 empty voter has no log to compare and may not vote, so it only has to respond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from ...configuration import Server

@@ -3,8 +3,6 @@
 ``rules/election.py`` and ``rules/generations.py`` have the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...configuration import Server

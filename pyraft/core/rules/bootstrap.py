@@ -9,8 +9,6 @@ with different initial configurations could form two clusters, each with its own
 compares them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 

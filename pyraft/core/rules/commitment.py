@@ -1,7 +1,5 @@
 """Rules for advancing the commit index on the leader and on followers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

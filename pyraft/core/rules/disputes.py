@@ -1,7 +1,5 @@
 """Rules that decide which members have diverged in a disputed range of the log, and when a dispute ends."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple

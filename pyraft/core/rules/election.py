@@ -7,8 +7,6 @@ Source: Raft paper, Figure 2, §5.2 and §5.4.1; dissertation §9.6 (pre-vote) a
 live leader ignore vote requests).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The gap in the log indexes that keeps fencing tokens and revisions rising after entries were lost."""
 
-from __future__ import annotations
-
 from .log_checksum import are_different_clusters
 
 RECOVERY_TERM_GAP = 2**16

@@ -7,8 +7,6 @@ be elected in the same term.
 Source: dissertation §4.1 (single-server changes). Joint consensus (§4.3) is not implemented.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum

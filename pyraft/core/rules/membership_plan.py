@@ -7,8 +7,6 @@ tolerance rises from that of the start and then falls to that of the target.
 Source: dissertation §4.1 and §4.4 (add servers before removing others).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

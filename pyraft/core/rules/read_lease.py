@@ -8,8 +8,6 @@ for clock drift.
 Source: dissertation §6.4.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

@@ -3,8 +3,6 @@
 Source: Raft paper, Figure 2 (AppendEntries RPC) and §5.3.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Rules for timeouts and backoff. Callers pass in the times and the random number generator."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

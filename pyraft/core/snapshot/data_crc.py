@@ -3,8 +3,6 @@
 hashicorp/raft's protocol has no room for a checksum after the data.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from contextlib import suppress

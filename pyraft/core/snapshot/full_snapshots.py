@@ -3,8 +3,6 @@
 See docs/design/on-disk-state.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import BinaryIO

@@ -4,8 +4,6 @@ A command passes through several threads, and each would wait a whole switch int
 ``FSMSnapshot.persist`` computes. The sink therefore releases the GIL often, and rests while commands are under way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

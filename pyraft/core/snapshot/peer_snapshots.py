@@ -3,8 +3,6 @@
 See docs/design/on-disk-state.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 See docs/design/on-disk-state.md.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator
 from functools import partial

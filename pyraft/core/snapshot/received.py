@@ -4,8 +4,6 @@ The store retains only its newest snapshots, including those that were received 
 displace the installed one while the FSM thread is busy. An open stream outlives its snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import BinaryIO

@@ -5,8 +5,6 @@ Otherwise, the next start could load the snapshot and apply entries that follow 
 See docs/design/snapshots-and-restore.md#stores-that-list-badly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from ...errors import RaftError, StorageError

@@ -7,8 +7,6 @@ Nothing is kept for a peer that stays silent. A new leader knows nothing of a tr
 another snapshot.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ...snapshots.base import SnapshotMeta

@@ -1,7 +1,5 @@
 """A copy of the state outside the snapshot store, so that a server with a full disk can still be backed up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from io import BytesIO

@@ -1,7 +1,5 @@
 """The deadlines of futures that wait for the state machine. The read thread owns them, because it never blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heappush
 from math import inf

@@ -1,7 +1,5 @@
 """The replica divergences that a server knows of, and how it reports them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ rejected here before any role sees them, so they cannot change the log, the term
 The check compares log checksums, which a request carries in its ``lineage`` field.
 """
 
-from __future__ import annotations
-
 from ...configuration import Server
 from ...errors import EMPTY_START
 from ...log import Log

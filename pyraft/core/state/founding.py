@@ -5,8 +5,6 @@ command, and no image, copy or start script can leave it behind. While the file 
 what it is waiting for. At last it writes the outcome, and removes the file.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 A server replays its log at startup, so such an object would receive commands twice.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 from weakref import WeakValueDictionary
 

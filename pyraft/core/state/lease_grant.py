@@ -6,8 +6,6 @@ vote requests. A single lock orders the two. Without it, a grant issued while a 
 be violated as soon as that vote is sent.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ...runtime.threads import Runtime

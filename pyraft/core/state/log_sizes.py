@@ -4,8 +4,6 @@ The main thread records a sample for every 64 KiB that it appends. Entries that 
 once, backward and in batches, and only as far as needed.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

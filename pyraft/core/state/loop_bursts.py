@@ -7,8 +7,6 @@ Commands are queued regardless, and every wait ends by the clock, so nothing dep
 thread may use these classes without a lock: a race can only end a wait early, or leave it to the clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING

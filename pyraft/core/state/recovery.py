@@ -4,8 +4,6 @@ A recovery saves the record in the stable store. A voter that starts empty has n
 gap also puts the gap's end into its no-op. The first committed entry without that mark completes the recovery.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 from zlib import crc32

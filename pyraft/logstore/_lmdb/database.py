@@ -6,8 +6,6 @@ entries, which are in the journal but not yet in the database. A reader uses one
 duration of a read, so later writes do not affect it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple

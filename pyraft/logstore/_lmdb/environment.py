@@ -8,8 +8,6 @@ the same files twice in one process, so a daemon that forks and whose parent exi
 its own directory.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

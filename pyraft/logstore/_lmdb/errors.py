@@ -3,8 +3,6 @@
 The errors distinguish corruption, a full disk, insufficient address space and other failures.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

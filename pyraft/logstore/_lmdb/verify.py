@@ -7,8 +7,6 @@ reads the two meta pages, and then every page in use, with ordinary file I/O.
 Source: LMDB 0.9, mdb.c: MDB_page, MDB_meta, MDB_db, mdb_env_pick_meta().
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

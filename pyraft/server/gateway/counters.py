@@ -1,7 +1,5 @@
 """Counters of client requests and event streams, which ``/metrics`` exports."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AbstractContextManager

@@ -3,8 +3,6 @@
 Such a member would apply the opening of the session, each retry and the closing as commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

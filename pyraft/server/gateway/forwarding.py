@@ -7,8 +7,6 @@ A request ends with its sender, its slot and its number, by which the leader rec
 carries one request at a time, so the leader needs to remember only the latest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

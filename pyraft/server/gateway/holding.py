@@ -1,7 +1,5 @@
 """Hold commands back during a migration, the check of the first session, or the first attempt to raise the version."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

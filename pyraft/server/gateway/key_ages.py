@@ -10,8 +10,6 @@ an age is never too high, whichever term it was measured in. Marks have three so
   ages when all members restart at once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from contextlib import suppress

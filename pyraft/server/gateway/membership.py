@@ -1,7 +1,5 @@
 """Membership changes that the leader makes for clients and for joining servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ...configuration import Server, Suffrage

@@ -4,8 +4,6 @@ The response to ``[1, "do", [proposal, ...]]`` is ``[outcome, ...]``, and the re
 the member's description of itself. All messages are msgpack. Receivers ignore unknown trailing fields.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A record of the objects that do the same job for one Raft server, because it has several gateways."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Generic, TypeVar
 from weakref import finalize, ref

@@ -3,8 +3,6 @@
 A key's entity tag is its revision. Revision 0 stands for a key that does not exist.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The dashboard: a self-contained page at ``/``, and the event stream that feeds it."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from functools import cache

@@ -3,8 +3,6 @@
 Nearly every wait ends long before its timeout, so a timer for each would be created only to be canceled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections.abc import Generator

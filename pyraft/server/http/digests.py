@@ -1,7 +1,5 @@
 """Verify a request body against the checksums in its headers (RFC 9530, RFC 3230 and RFC 1864)."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ While a child holds a copy of a socket, the port stays bound after the server ex
 server then get neither "connection refused" nor a closed connection, so they hang.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The member keeps nothing between requests, so neither a load balancer nor a failover can split a listing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """HTTP requests and responses, read with size and time limits and written in chunks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

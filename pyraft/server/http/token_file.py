@@ -1,7 +1,5 @@
 """Parse the token file. Each line stands alone, so that a mistake in one line cannot keep a revoked token alive."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

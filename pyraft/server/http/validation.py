@@ -4,8 +4,6 @@ Ignoring them would produce a wrong result without an error: with ``?tll=60`` a 
 with ``?expect=5`` it would be overwritten unconditionally.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from difflib import get_close_matches
 

@@ -8,8 +8,6 @@ pyraft appends two keys: ``Lineage``, the checksums of the log up to the snapsho
 ``MetaCRC``, the CRC-64 of the preceding text. Go ignores unknown keys, and pyraft accepts files without them.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

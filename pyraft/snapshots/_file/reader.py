@@ -5,8 +5,6 @@ restore. It is verified again while it is read, because a failing disk may retur
 time.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys

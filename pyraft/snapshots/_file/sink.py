@@ -1,7 +1,5 @@
 """The sink of ``FileSnapshotStore``. A snapshot either appears complete under its final name or is removed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

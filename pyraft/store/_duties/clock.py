@@ -4,8 +4,6 @@
 own clock and those of a quorum are far behind that time. Earlier entries therefore replay as they first ran.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import Any

@@ -4,8 +4,6 @@ A member's first command waits until a new cluster has tried to raise its versio
 until the members have been asked about it. Later commands and barriers wait behind it, so they keep their order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -110,7 +108,7 @@ class DirectCalls:
                 drained = self._drained
             try:
                 drained.result(self._remaining(None, ends_at))
-            except (TimeoutError, WouldDeadlockError):
+            except TimeoutError, WouldDeadlockError:
                 return False
 
     def tick(self) -> None:

@@ -5,8 +5,6 @@ them needs a client. Expiring sessions is not among them, because only the code 
 can tell that the client is silent. That code is a gateway, or the application's own protocol.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from ...errors import ConfigError, RaftError

@@ -16,8 +16,6 @@ The commands and types within a class version are enabled by ``manifests``.
 A ``Store`` beside the state machine is enabled as soon as every member has one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Chain futures with callbacks, because the gateway must not block."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 

@@ -7,8 +7,6 @@ the manifest that it replaces, so a proposal that has become stale changes nothi
 Safety does not depend on this module: a member that lacks an active term stops at a call that uses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice

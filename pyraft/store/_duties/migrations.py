@@ -6,8 +6,6 @@ all members try the migration at once. The migration's entry takes effect only d
 it finds the state that was tried even if other entries bypass the gateway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from functools import partial
 from math import inf

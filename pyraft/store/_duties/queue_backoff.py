@@ -10,8 +10,6 @@ any item has a delay, and a member starts each timer with only the time that is 
 Each report names the previous one, so no period counts twice.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """What the requests between the members' duties share with those between their gateways. All are msgpack arrays."""
 
-from __future__ import annotations
-
 from .._encoding.codec import pack
 
 VERSION = 1

@@ -1,7 +1,5 @@
 """Enable what a command requires before it is appended, or convert or reject the command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

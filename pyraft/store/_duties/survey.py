@@ -1,7 +1,5 @@
 """Ask the members what they support, and determine which of them lack a feature."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from functools import partial
 from math import inf
@@ -268,7 +266,7 @@ class Surveyor:
 def _decode_description(rpc: RaftFuture[bytes]) -> Description | None:
     try:
         description = unpack(rpc.result())
-    except (UnsupportedProtocolError, ConfigError):  # The server runs, but has no duties.
+    except UnsupportedProtocolError, ConfigError:  # The server runs, but has no duties.
         return {}
     except RaftError:
         return None

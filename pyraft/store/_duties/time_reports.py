@@ -1,7 +1,5 @@
 """Report the passing time through the log, so that a member that restarts does not start its timers again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...raft import Raft, RaftInternals

@@ -1,7 +1,5 @@
 """Reject a new member that lacks an enabled feature, and a restore that needs a feature that a member lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 

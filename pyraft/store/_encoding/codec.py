@@ -7,8 +7,6 @@ the command raised an exception. Servers of different versions must store identi
 own errors are stored without text, and the reader builds the message. See ``StableText`` for the exceptions.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable
@@ -55,7 +53,7 @@ def pack(value: Any) -> bytes:
     try:
         try:
             packed: bytes = msgpack.packb(value)
-        except (ValueError, RecursionError):  # Possibly too deep for this build of msgpack.
+        except ValueError, RecursionError:  # Possibly too deep for this build of msgpack.
             packed = pack_nested(value, partial(_encode, msgpack.Packer()), _FORMAT_DEPTH)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
         raise ConfigError(
@@ -76,7 +74,7 @@ def unpack(data: bytes) -> Any:
         if not (_IS_PURE_PYTHON and min(len(data), sys.getrecursionlimit()) > _FORMAT_DEPTH):
             try:
                 return msgpack.unpackb(data, strict_map_key=False)
-            except (msgpack.StackError, RecursionError):
+            except msgpack.StackError, RecursionError:
                 pass
         return unpack_nested(data, _FORMAT_DEPTH)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:

@@ -7,8 +7,6 @@ A digest includes the counters that enforce limits, although a restore derives t
 A wrong counter would otherwise go unnoticed until one member rejects a command that the others accept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any

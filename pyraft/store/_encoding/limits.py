@@ -4,8 +4,6 @@ The limits apply when a request is admitted, never when an entry is applied. An 
 the same effect on every member and in every replay, even if it predates a limit.
 """
 
-from __future__ import annotations
-
 from ...errors import CommandTooLargeError, ConfigError
 from .nesting import EXTENSION, SCALAR, SCALAR_SIZES, read_header
 

@@ -5,8 +5,6 @@ in pure Python, on the caller's stack. Members must not disagree about an entry 
 back to these slower functions when the library reaches its limit. The format is the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from math import inf

@@ -5,8 +5,6 @@ fields of a model that are at their defaults, which older code may lack.
 Members of different releases compare these bytes, so a change needs a new scheme in core/apply/outcomes.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from itertools import compress, count
@@ -58,7 +56,7 @@ def comparable_answers(logs: Sequence[Log], answers: Sequence[Any], fallback: Fa
     """Return ``comparable_answer`` of each encoded result, and call ``fallback`` for the others."""
     try:
         is_scalar = list(map(_SCALAR_PREFIXES.__contains__, map(_prefix, answers)))
-    except (TypeError, LookupError):  # Some results are not encoded.
+    except TypeError, LookupError:  # Some results are not encoded.
         return list(map(fallback, logs, answers))
     encoded = list(answers)
     if not all(is_scalar):
@@ -77,11 +75,11 @@ def comparable_answer(answer: bytes) -> bytes:
         return answer
     try:  # The usual keys, which are all strings or all bytes, can be sorted without running Python code.
         return answer[:3] + pack_answer(msgpack.unpackb(answer[2:], object_pairs_hook=sorted))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         pass
     try:
         return pack_answer(msgpack.unpackb(answer[2:], strict_map_key=False, object_pairs_hook=_sorted_dict))
-    except (ValueError, TypeError, RecursionError):  # No client can decode this result either.
+    except ValueError, TypeError, RecursionError:  # No client can decode this result either.
         return b""
 
 
@@ -89,7 +87,7 @@ def answered_value(answer: bytes) -> Any:
     """Return the value that ``pack_answer`` has encoded, or None if no client could decode it either."""
     try:
         return msgpack.unpackb(answer[2:], strict_map_key=False, use_list=False)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
 
 

@@ -1,7 +1,5 @@
 """What the guards and the digest need to know about the text of an SQL statement."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """The digest of a ``Store``. Its records are a wire format; see ``_encoding/digests.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -9,8 +9,6 @@
 The output is ASCII, so it survives shells that recode what they redirect.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode, b64encode

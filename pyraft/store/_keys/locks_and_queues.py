@@ -16,8 +16,6 @@ item that it had to wait for. A consumer may die while it waits, so a delivery w
 A closed connection would prove less: a live consumer's can break, and a lost machine's stays open.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from heapq import heappop, heappush, nlargest

@@ -5,8 +5,6 @@ numbers of keys and semaphores, then each key, then each semaphore. From cluster
 extras may follow. It holds the state that belongs to no key or semaphore, and is omitted if there is none.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from itertools import chain, islice

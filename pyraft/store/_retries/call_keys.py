@@ -7,8 +7,6 @@ decide when a key is forgotten, and members must never compare them.
 Never change the effect or the limits. Other rules need another form of the call, which the manifest then admits.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from typing import Any

@@ -3,8 +3,6 @@
 Members apply ``COMPARED_IDS`` with these functions, so their results must never change, or depend on a class.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from hashlib import sha256

@@ -9,8 +9,6 @@ may depend on batch boundaries; see ``SessionState.admit``. Each server also com
 and error texts may differ, so their size decides nothing from cluster version 6 on.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -3,8 +3,6 @@
 Released logs and snapshots contain this format. Do not extend it: new data gets a named field.
 """
 
-from __future__ import annotations
-
 import struct
 from math import inf, nextafter
 from typing import TYPE_CHECKING

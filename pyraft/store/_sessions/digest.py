@@ -1,7 +1,5 @@
 """The digest of ``Sessions``. Its records are a wire format; see ``_encoding/digests.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any

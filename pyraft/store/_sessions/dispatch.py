@@ -1,7 +1,5 @@
 """Command validation and queries for any state machine, whether or not it is wrapped in ``Sessions``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ...errors import ConfigError

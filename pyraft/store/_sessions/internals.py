@@ -4,8 +4,6 @@ These are separate objects because a method of ``Store`` or ``Sessions`` would b
 could clash with a method of their subclasses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar

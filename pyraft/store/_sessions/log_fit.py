@@ -1,7 +1,5 @@
 """Whether a state machine can interpret a stopped server's log, as far as the formats of this package show it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -14,8 +14,6 @@ A fourth field has the manifests, if there are any.
 Each result has its own key, so the cost of a commit does not depend on how many results are stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...errors import REJOIN, ConfigError, CorruptStoreError

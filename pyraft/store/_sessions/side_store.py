@@ -11,8 +11,6 @@ A commit normally adds only its own changes. Once the journal is larger than the
 both, so the average cost of a commit does not depend on the size of the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from io import BytesIO, RawIOBase
 from typing import Any, BinaryIO

@@ -11,8 +11,6 @@ The fourth field is True if a ``Store`` is enabled beside the inner state machin
 the sessions and the inner snapshot (``side_store.py``). The fifth has the manifests, if there are any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from io import BufferedReader, RawIOBase
 from itertools import chain, islice

@@ -16,8 +16,6 @@ A query is marked by encoding the leading 1 in two bytes instead of one. Every s
 appears in the log.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterator
@@ -458,7 +456,7 @@ def typed_version(data: bytes) -> int:
         name = reader.unpack()
         reader.read_array_header()
         version = reader.unpack() if type(name) is str and name.endswith(TYPED) else 0
-    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         return 0
     return int(version) if isinstance(version, int) and version > 0 else 0
 

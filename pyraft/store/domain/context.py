@@ -1,7 +1,5 @@
 """The time and the random values of a command, which are derived from its log entry."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import cached_property

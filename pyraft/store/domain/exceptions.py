@@ -4,8 +4,6 @@ The caller receives an instance of a generated subclass of the two. The class is
 exception of ``builtins``, ``decimal`` or ``sqlite3``, or one that the class knows. Its constructor does not run.
 """
 
-from __future__ import annotations
-
 import builtins
 import decimal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The mark of a model whose generated IDs come from the cluster."""
 
-from __future__ import annotations
-
 
 class StoredFields(set[str]):
     """The ``model_fields_set`` of a model from the cluster, whose generated fields identify a stored record.

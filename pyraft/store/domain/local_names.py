@@ -3,8 +3,6 @@
 Manifests store those digests, so the numbering must never change.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The lists ``__transient__`` and ``__same_effect__`` in the body of a class, and the errors that ask for them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 

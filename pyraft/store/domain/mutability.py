@@ -1,7 +1,5 @@
 """Tell the objects that can hold changing data from constants and resources, without running their methods."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The form in which members compare the results of typed calls. It is a wire format, like ``_encoding/outcomes.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

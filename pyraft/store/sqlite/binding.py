@@ -1,7 +1,5 @@
 """The error about a parameter that cannot be bound, which ``sqlite3`` sometimes hides."""
 
-from __future__ import annotations
-
 import sqlite3
 
 

@@ -1,7 +1,5 @@
 """Calls the application's ``configure`` without letting it write. Each member would write something else."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Set
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ Commands wait while a table is read, so only the keys that the migration can hav
 stops the member, so a change to these rules needs a cluster version.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 

@@ -4,8 +4,6 @@ Only SQLite may open such a file. Closing any other descriptor of it would drop 
 application's connections in this process, after which another process can corrupt the database.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

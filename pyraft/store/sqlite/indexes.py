@@ -1,7 +1,5 @@
 """Tell the indexes that an upgrade can leave stale from those that only damage can."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from .._encoding.sql_text import quote

@@ -1,7 +1,5 @@
 """Find what a ``SqliteFSM`` keeps outside its database, where a restart would reset it on one member alone."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from inspect import getattr_static

@@ -1,7 +1,5 @@
 """The read-only connections that ``SqliteFSM.reader`` returns."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 import threading

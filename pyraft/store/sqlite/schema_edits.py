@@ -1,7 +1,5 @@
 """Find the edits of a ``schema`` that an existing database does not have, because the script runs only once."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

@@ -11,8 +11,6 @@ configuration in its own log (dissertation §4.1).
 The docstring of invariants.py lists the invariants and their IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import permutations
 from typing import Protocol

@@ -1,7 +1,5 @@
 """A list by log index that does not store the indexes which a user restore skips."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Generic, TypeVar, overload

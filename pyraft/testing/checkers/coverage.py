@@ -10,8 +10,6 @@ The situation names are the keys of the public ``RunResult.coverage``, so their 
 The docstring of invariants.py lists the invariants that are checked during a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...core.rules.election import HardState, majority

@@ -4,8 +4,6 @@ The docstring of invariants.py lists the invariants and their IDs. The strings p
 coverage keys, which ``SITUATIONS`` in coverage.py explains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol

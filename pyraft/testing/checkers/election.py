@@ -5,8 +5,6 @@ The module also records why votes were rejected, so that a failure report can ex
 The docstring of invariants.py lists the invariants and their IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

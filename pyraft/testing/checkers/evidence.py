@@ -7,8 +7,6 @@ which includes all that it can have used.
 The checks assume that no clock jumps or drifts by more than 10%, so only the faults of short seeds use them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ all invariants about entries also apply to restores.
 The docstring of invariants.py lists the invariants and their IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache

@@ -8,8 +8,6 @@ key is (Herlihy and Wing 1990; Lowe 2017).
 The docstring of invariants.py lists the invariants that are checked during a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import inf

@@ -14,8 +14,6 @@ checks the following:
 - "office": No server disrupts a healthy leader, here by obeying a TimeoutNow request from an earlier term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

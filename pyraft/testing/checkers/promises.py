@@ -3,8 +3,6 @@
 The checks do not allow for user restores, recoveries or foreign logs, so only the faults of short seeds use them.
 """
 
-from __future__ import annotations
-
 from ...core.forwarding.commands import _REQUEST, _RESPONSE
 from ...messages import (
     AnyRequest,

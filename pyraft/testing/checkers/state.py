@@ -14,8 +14,6 @@ tests/unit/snapshots/test_file_store_crashes.py.
 The docstring of invariants.py lists the invariants and their IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum

@@ -6,8 +6,6 @@ act, for example because its threads were delayed, is "excused" and does not cou
 The docstring of invariants.py lists the invariants and their IDs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import lru_cache

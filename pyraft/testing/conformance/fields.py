@@ -1,7 +1,5 @@
 """Sample values that are derived from a class's fields, and their comparison field by field."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum

@@ -4,8 +4,6 @@ The contracts here cover edge cases (gaps, size limits, large batches, invalid w
 interface.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A crash is a copy of the directory, made while the state machine is open. That s
 leaves behind, but not whether ``sync`` really flushes.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Runs the contracts of a conformance suite, and reports all their failures together."""
 
-from __future__ import annotations
-
 import ast
 import linecache
 import time

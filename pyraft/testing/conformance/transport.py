@@ -1,7 +1,5 @@
 """The contracts of ``check_transport`` for sending snapshots and for closing pipelines and transports."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

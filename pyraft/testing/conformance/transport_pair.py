@@ -1,7 +1,5 @@
 """A pair of connected transports and other fixtures for ``check_transport``."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """The application of the workload: a table whose right content is known, so that any server's state can be judged."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A simulated cluster in which a minority gets a wrong state, or all servers get a harmless release."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

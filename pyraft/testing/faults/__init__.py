@@ -1,7 +1,5 @@
 """Faults that can be injected into a simulated cluster. ``draw_faults`` picks a random selection."""
 
-from __future__ import annotations
-
 from .base import Fault, any_server
 from .disk import (
     AskForSnapshot,

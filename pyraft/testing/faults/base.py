@@ -6,8 +6,6 @@ means given in virtual seconds. Each injection has its own random stream, so omi
 change the random choices of the others.
 """
 
-from __future__ import annotations
-
 import random
 
 from ..cluster import Fault as Fault

@@ -4,8 +4,6 @@ These include many concurrent readers, one-way partitions of any server, and cra
 windows.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Disk faults: slow, full, lost and corrupt disks, and disks that do not honor fsync."""
 
-from __future__ import annotations
-
 import random
 from io import BytesIO
 from typing import TYPE_CHECKING, ClassVar
@@ -158,7 +156,7 @@ def _take_snapshot(cluster: SimCluster, raft: Raft, as_backup: bool) -> None:
     file = BytesIO()
     try:
         meta = (raft.backup(file) if as_backup else raft.snapshot()).result(10.0)
-    except (RaftError, TimeoutError):
+    except RaftError, TimeoutError:
         return  # nothing new to snapshot, or the server is shutting down
     cluster.checker.check_snapshot(raft, applied, meta.index)
     if as_backup:

@@ -1,7 +1,5 @@
 """Targeted faults around elections: delayed votes, and reads sent to a new or a former leader."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Faults in which an operator adds a server whose log does not belong to this cluster."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ Saved scenarios and traces refer to a fault by its name, so the names are fixed.
 campaign, "ask" means to send reads, and a "promise" is a lease grant.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from functools import partial

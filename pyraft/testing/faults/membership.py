@@ -5,8 +5,6 @@ faults in this module send requests to a deposed leader, or demote voters and th
 together with the non-voters.
 """
 
-from __future__ import annotations
-
 import random
 from abc import abstractmethod
 from collections.abc import Callable

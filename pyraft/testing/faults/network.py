@@ -1,7 +1,5 @@
 """Network faults: message loss, partitions and slow links between simulated servers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Faults of server processes (crashes, shutdowns, pauses, starved threads), clocks and state machines."""
 
-from __future__ import annotations
-
 import errno
 import random
 import zlib

@@ -5,8 +5,6 @@ of the time reveals few of them. A *profile* is a mix of faults with a common th
 the cluster make progress between injections. Two of the profiles include every fault in ``KINDS``.
 """
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ write is lost, entries that only the survivor had become committed, and client h
 usual.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

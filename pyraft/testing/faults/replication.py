@@ -4,8 +4,6 @@ While such a fault is active, its thread waits for a specific situation and then
 millisecond. The thread can inspect all internal state, including roles, disks and queues.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from functools import partial

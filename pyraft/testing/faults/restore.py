@@ -3,8 +3,6 @@
 The linearizability checker models a restore as a single write to every key by an anonymous client.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import random

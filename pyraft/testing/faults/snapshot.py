@@ -1,7 +1,5 @@
 """Targeted faults that send the leader's snapshot to a follower whose log overlaps it."""
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING
 

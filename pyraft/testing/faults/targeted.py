@@ -4,8 +4,6 @@
 servers' roles and logs.
 """
 
-from __future__ import annotations
-
 import random
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
@@ -179,7 +177,7 @@ def _term_at(server: SimServer, index: int) -> int:
     """Return the term of an entry on the server's disk, or 0 if the entry is missing or corrupt."""
     try:
         return server.disk.entry(index).term
-    except (LogNotFoundError, CorruptStoreError):
+    except LogNotFoundError, CorruptStoreError:
         return 0
 
 

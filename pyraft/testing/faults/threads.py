@@ -3,8 +3,6 @@
 The module also has faults that time a shutdown or a partition to interrupt work in progress.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from functools import partial

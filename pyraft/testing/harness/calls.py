@@ -4,8 +4,6 @@
 makes a leader send its newest snapshot to a peer, whether or not the peer needs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The servers of a simulated cluster, and the operations on them: run, partition, crash and restart."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Instrumentation of on-disk state machines, and the comparison of their states."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

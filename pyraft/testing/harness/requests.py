@@ -3,8 +3,6 @@
 Most of them have no timeout, because a timeout would resolve a future that the library has forgotten.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ Recording is passive, so it does not change a run's digest. Messages and writes 
 notation for traces and diagrams: ``t3`` is a term, ``#7`` a log index and ``c5`` a commit index.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass

@@ -1,7 +1,5 @@
 """Applications that wait for leaderships, states and stops, and check when they are woken."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

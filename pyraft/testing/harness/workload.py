@@ -5,8 +5,6 @@ the linearizability check. Each of a client's operations has its own random stre
 operations does not change the others.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Container, Sequence
 from concurrent.futures import Future

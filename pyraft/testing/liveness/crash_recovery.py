@@ -4,8 +4,6 @@ Random faults also crash servers at these points, but later entries and snapshot
 startup left undone. Here, no client traffic follows the crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -61,7 +59,7 @@ class CrashRecoveryCheck:
                 return
             try:
                 scenario(self._wait_for_leader(), rng)
-            except (RaftError, TimeoutError, ServerDownError):
+            except RaftError, TimeoutError, ServerDownError:
                 pass  # Leadership changed.
             finally:
                 self._cluster.scheduler.unhold(self)

@@ -1,7 +1,5 @@
 """Measures the latency of a healthy cluster, to find lost wake-ups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ During an episode, no other faults occur and clients are idle. No later command 
 left undone, so the bounds are tight. All checks run on the fault's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 from ...core.state.node_state import RaftState

@@ -4,8 +4,6 @@ They require progress, equal states, quiescence and a clean shutdown. A quiescen
 counters at zero and no pending calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -71,7 +69,7 @@ class FinalChecks:
                     leader.raft.barrier(1.0).result(2.0)
                     self._checker.healthy_since = cluster.now
                     return
-                except (RaftError, TimeoutError, ServerDownError):
+                except RaftError, TimeoutError, ServerDownError:
                     pass  # An earlier fault may still crash a server.
             cluster.run(0.05)
         raise Violation(
@@ -238,7 +236,7 @@ class QuiescenceCheck:
         config, context.config = context.config, replace(context.config, **_MINIMAL_LIMITS)
         try:
             leader.raft.barrier(_BARRIER_TIMEOUT).result(_BARRIER_TIMEOUT)
-        except (TimeoutError, EnqueueTimeoutError):
+        except TimeoutError, EnqueueTimeoutError:
             if leader.raft.state is RaftState.LEADER:
                 self._on_violation(
                     "rest",
@@ -246,7 +244,7 @@ class QuiescenceCheck:
                     "apply entries",
                 )
                 self._cluster.run(0)
-        except (RaftError, ServerDownError):
+        except RaftError, ServerDownError:
             pass  # Leadership changed.
         finally:
             context.config = config

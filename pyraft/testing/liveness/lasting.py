@@ -3,8 +3,6 @@
 Other faults end after seconds, so a cluster passes their checks even if it serves nothing while they last.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from enum import StrEnum

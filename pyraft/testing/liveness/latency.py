@@ -4,8 +4,6 @@ Waiters must wake promptly, returning servers must catch up, and concurrent call
 and on time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -95,7 +93,7 @@ class LatencyScenarios:
         earlier = self._submit_commands(leader, raft)
         try:
             raft.barrier(_TIMEOUT).result(_TIMEOUT)
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             return  # Leadership changed.
         finally:
             leader.fsm_delay = 0.0
@@ -125,7 +123,7 @@ class LatencyScenarios:
             cluster.run(rng.random() * _REPLAY_SECONDS)
             try:
                 raft.barrier(_TIMEOUT).result(_TIMEOUT)
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 return  # Leadership changed. The new leader's first entry brings every server up to date.
             self._check_returned(server, raft)
             server.fsm_delay = 0.0
@@ -204,7 +202,7 @@ class LatencyScenarios:
                 "I14", f"{leader.id} still rejects commands after a failed leadership transfer: {error}"
             )
             cluster.run(0)
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             pass  # Leadership changed.
 
     def _check_stays(self, leader: SimServer, raft: Raft, term: int) -> None:
@@ -266,7 +264,7 @@ class LatencyScenarios:
         except EnqueueTimeoutError as error:
             self._on_violation("I14", f"{leader.id} removed {member.id} and failed to add it again: {error}")
             cluster.run(0)
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             return  # Leadership changed.
         cluster.crash(server)  # After the restart, the server must take its configuration from its log.
         cluster.revive(server)

@@ -1,7 +1,5 @@
 """Checks that leadership is stable and transferable, and that a quorum survives the loss of a minority."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random
@@ -120,7 +118,7 @@ class LeadershipChecks:
         cluster.run(2 * cluster.config.heartbeat_timeout)
         try:
             leader.raft.remove_server(server.id).result(_TIMEOUT + 4 * cluster.config.election_timeout)
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             return  # Leadership changed.
         cluster.revive(server)
         self._check_term_is_ignored(leader, server, "was removed while it was unavailable")

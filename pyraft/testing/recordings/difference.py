@@ -1,7 +1,5 @@
 """Describes how two states differ, by their rows or attributes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import takewhile

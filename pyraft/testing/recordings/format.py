@@ -3,8 +3,6 @@
 docs/design/releases.md describes the format.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import zlib
@@ -220,7 +218,7 @@ def _rows(file: BinaryIO) -> Iterator[dict[str, Any]]:
             continue
         try:
             row = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             row = None
         if is_complete or not isinstance(row, dict):
             raise ValueError(f"line {number} is invalid")

@@ -1,7 +1,5 @@
 """Runs the commands, and records what members would compare after each."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The application that the workload deploys: a ledger in memory or in SQLite, in each of its releases."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache

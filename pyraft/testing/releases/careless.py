@@ -1,7 +1,5 @@
 """A simulated cluster in which an operator deploys one careless release, and its callers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

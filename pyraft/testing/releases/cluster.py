@@ -1,7 +1,5 @@
 """A simulated cluster in which an operator rolls out one release after another, and its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
@@ -138,7 +136,7 @@ class ReleaseCluster(ServiceCluster):
     def _is_verified(self) -> bool:
         try:  # The checker fails the run if the verification reports a divergence.
             return len(self.servers) == 1 or not self.leader().raft.verify_state(_TIMEOUT).result().unchecked
-        except (NotAppliedError, RaftShutdownError):
+        except NotAppliedError, RaftShutdownError:
             return False
 
     def check_history(self) -> None:

@@ -1,7 +1,5 @@
 """The edits from which a careless release is drawn, and the class that each one produces."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass
 from enum import Enum
 from functools import cache

@@ -1,7 +1,5 @@
 """The faults of the releases workload."""
 
-from __future__ import annotations
-
 from random import Random
 
 from ..checkers.futures import ApiCallKind

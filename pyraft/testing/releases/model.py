@@ -1,7 +1,5 @@
 """The expected states and results of the ledger, computed from the committed log without its classes."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from io import BytesIO
 from typing import Any, BinaryIO, NamedTuple

@@ -1,7 +1,5 @@
 """What may happen during a careless release, derived from its edit without the library's manifest."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

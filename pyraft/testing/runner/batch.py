@@ -3,8 +3,6 @@
 A batch ends when all seeds have run, its time budget is used up, or it is stopped.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import os

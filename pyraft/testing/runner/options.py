@@ -1,7 +1,5 @@
 """The scenario options shared by the run, replay and shrink commands."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from dataclasses import dataclass, replace

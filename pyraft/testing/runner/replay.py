@@ -11,8 +11,6 @@ down. Heartbeats and empty appends are omitted. A long run is shortened to its f
 that precede them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 

@@ -11,8 +11,6 @@ the run, and ``Scenario.calm`` lists the ranges of them in which the running thr
 the last operation that each client started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from time import monotonic

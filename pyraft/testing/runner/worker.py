@@ -3,8 +3,6 @@
 Each worker uses one CPU core, and a crash or a hang affects only the seed that it is running.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import logging
@@ -97,7 +95,7 @@ class WorkerProcess:
         assert seed is not None
         try:
             report: SeedReport = self.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._process.join(10)
             failure = (
                 f"the worker process died with exit code {self._process.exitcode} "
@@ -141,7 +139,7 @@ def _work(connection: Connection[Any, Any], number: int, options: ScenarioOption
     while True:
         try:
             seed = connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
         faulthandler.dump_traceback_later(hang_after, exit=True, file=sys.__stderr__ or sys.stderr)
         report = _run_workloads(options.scenarios(seed))

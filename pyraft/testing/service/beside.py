@@ -1,7 +1,5 @@
 """The variant of the service workload in which the store runs beside a ``KvFsm``, in memory or on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...fsm import FSM

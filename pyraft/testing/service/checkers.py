@@ -3,8 +3,6 @@
 docs/design/simulator.md states each invariant in full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Real clients whose order of closing does not depend on memory addresses, which differ between runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 from weakref import WeakKeyDictionary

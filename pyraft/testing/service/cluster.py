@@ -1,7 +1,5 @@
 """A simulated cluster that serves the key-value store to real clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from functools import partial
 from itertools import count

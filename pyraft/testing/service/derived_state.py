@@ -5,8 +5,6 @@ and results differ only once the state reaches a limit. The comparison covers ev
 exempted here, so new attributes are covered without any change to this module.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from heapq import heappop

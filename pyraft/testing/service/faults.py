@@ -1,7 +1,5 @@
 """The faults that concern clients, and the selection of faults for the service workload."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -1,7 +1,5 @@
 """The gateway and the HTTP application of a simulated server, wired as ``Server`` wires them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The record of the clients' requests and results. All times are true virtual times."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any

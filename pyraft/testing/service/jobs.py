@@ -1,7 +1,5 @@
 """A model of the queue whose items have delays and limits, checked against the store after every entry."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

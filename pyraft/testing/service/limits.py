@@ -1,7 +1,5 @@
 """The fault that lets the service reach its replicated limits."""
 
-from __future__ import annotations
-
 from random import Random
 
 from ...log import Log

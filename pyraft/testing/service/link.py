@@ -5,8 +5,6 @@ order within a connection, and in any order across connections. A request may ar
 given up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

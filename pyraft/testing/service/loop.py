@@ -1,7 +1,5 @@
 """An asyncio event loop on a simulated thread, so that the real HTTP application runs in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -6,8 +6,6 @@ falling behind and catching up from a snapshot of the reference. After the end o
 entries that drive them to limits which would take a cluster too long to reach.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from io import BytesIO
 from random import Random

@@ -3,8 +3,6 @@
 Most of them act as a proxy on the clients' links. A proxy runs on the client's thread that sends the request.
 """
 
-from __future__ import annotations
-
 import json
 from abc import abstractmethod
 from collections.abc import Callable

@@ -5,8 +5,6 @@ through the real state machine shows which entries were applied rather than dedu
 separate model then computes the keys and the results, so that a bug in the store cannot vouch for itself.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from io import BytesIO

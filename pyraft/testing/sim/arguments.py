@@ -1,7 +1,5 @@
 """Validation of the arguments that users pass to the simulator."""
 
-from __future__ import annotations
-
 from math import inf, isnan
 from typing import Any
 

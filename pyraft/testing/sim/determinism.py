@@ -12,8 +12,6 @@ modules. The scheduler's watchdog catches such calls if they block, and the chec
 states catches a nondeterministic state machine.
 """
 
-from __future__ import annotations
-
 import _thread
 import gc
 import os

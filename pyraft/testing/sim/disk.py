@@ -8,8 +8,6 @@ checksum and its own index, so corruption is detected when the record is read.
 it.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """The locks that application code gets from ``threading`` inside a simulation."""
 
-from __future__ import annotations
-
 from threading import Lock, get_ident
 
 from .tasks import SchedulerView, SimTask, SimulationError

@@ -8,8 +8,6 @@ request is handled on its own task of the receiving server, so it can interleave
 threads at any point.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections import Counter

@@ -5,8 +5,6 @@ finds races that need one thread to be delayed for a long time. The sticky polic
 thread continue, as a real machine does.
 """
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

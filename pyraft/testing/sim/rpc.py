@@ -1,7 +1,5 @@
 """RPCs over the simulated network: unary calls, append pipelines and snapshot transfers."""
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every operation on a ``SimRuntime``, a simulated store or the simulated network 
 scheduler may run another task. See ``scheduler.py`` for how tasks are scheduled.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

@@ -12,8 +12,6 @@ Waiting and token passing are kept in one module because they must be understood
 extra function call per step would slow every run.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable

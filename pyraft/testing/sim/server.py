@@ -1,7 +1,5 @@
 """The state of a simulated server that persists across restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ later commits, and a power loss puts one of these copies back. This shows whethe
 right moments, but not whether the state machine's ``sync`` really flushes anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

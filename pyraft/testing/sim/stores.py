@@ -5,8 +5,6 @@ temporary name, syncs it, renames it and syncs the directory. A power loss there
 snapshot that was being closed exists afterward.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from dataclasses import replace

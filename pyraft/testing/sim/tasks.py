@@ -1,7 +1,5 @@
 """Simulated threads (tasks), which the scheduler runs one at a time."""
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import traceback

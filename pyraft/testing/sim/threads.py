@@ -10,8 +10,6 @@ Python 3.12 and later they are not used with line preemption either, which track
 ``line_preemption.py``).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The exception raised when a simulation violates an invariant."""
 
-from __future__ import annotations
-
 
 class Violation(AssertionError):
     """An invariant was violated.

@@ -3,8 +3,6 @@
 Concurrent requests may overtake each other, so a pipeline or a snapshot has one frame in flight at a time.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable

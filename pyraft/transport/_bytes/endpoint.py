@@ -1,7 +1,5 @@
 """The threads and the shutdown signal that both sides of a ``BytesTransport`` share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
 from contextlib import suppress

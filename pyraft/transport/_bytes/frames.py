@@ -7,8 +7,6 @@ end. A response has the request's ID in ``ReplyTo``, and either ``Messages`` or 
 A sender whose channel has a lower limit adds it as ``MaxBytes``, and ``parts.py`` carries the larger frames.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from zlib import crc32
 

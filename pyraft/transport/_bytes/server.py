@@ -1,7 +1,5 @@
 """The receiving side of a ``BytesTransport``, which runs on the application's threads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import Future
 from functools import partial

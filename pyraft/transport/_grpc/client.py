@@ -1,7 +1,5 @@
 """The client side of the gRPC transport: pipelines and snapshot uploads."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress

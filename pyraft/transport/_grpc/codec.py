@@ -9,8 +9,6 @@ behind ``Raft.ask``, and ``refusal`` is the reason why it was rejected. ``lineag
 ``foreign`` reports a log with another history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache

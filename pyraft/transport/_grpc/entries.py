@@ -10,8 +10,6 @@ raft_transport.proto. Field numbers from 1001 are pyraft extensions: ``lineage``
 ``awaits_commit`` requests prompt commit notification, and ``outcomes`` compares the outcomes of commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import chain

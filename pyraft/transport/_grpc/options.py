@@ -1,7 +1,5 @@
 """gRPC configuration: credentials, channel and server options, and the log level of the gRPC core."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

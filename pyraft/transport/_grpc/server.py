@@ -1,7 +1,5 @@
 """The server side of the gRPC transport: the state of inbound requests, pipelines and snapshots."""
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

@@ -14,8 +14,6 @@ peer's term, log position and configuration, ``ReadIndex`` serves linearizable r
 application RPC behind ``Raft.ask``. Any request may end with the keys ``ClusterID`` and ``Generations``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

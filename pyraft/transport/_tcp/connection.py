@@ -10,8 +10,6 @@ one thread while another thread receives. Records must be sent in the order in w
 at a time and releases that lock before it writes, so that the receiving thread can continue.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select
@@ -509,7 +507,7 @@ class TlsConnection(TcpConnection):
                     return data
             except ssl.SSLWantReadError:
                 self._is_within_record = False
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+            except ssl.SSLZeroReturnError, ssl.SSLEOFError:
                 return b""
             data = super().receive(timeout)
             with self._tls_lock:
@@ -532,7 +530,7 @@ class TlsConnection(TcpConnection):
             encrypted = self._encrypt(data)
         try:
             super().send(encrypted, deadline)
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             # The peer may have rejected this side's certificate, which it reports only after the handshake.
             # In that case, receive() raises an SSLError with the peer's TLS alert, which is a more useful
             # error.

@@ -1,7 +1,5 @@
 """The check of whether a peer's process has exited. It sends no data, so it works for every protocol over TCP."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from typing import Any

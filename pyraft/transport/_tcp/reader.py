@@ -1,7 +1,5 @@
 """An incremental msgpack reader that limits the size and complexity of each message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -206,7 +204,7 @@ class MessageReader:
             )
         except msgpack.ExtraData as more:  # The next request has arrived too.
             value, rest = more.unpacked, bytes(more.extra)
-        except (ValueError, TypeError, msgpack.UnpackException, MalformedError):
+        except ValueError, TypeError, msgpack.UnpackException, MalformedError:
             value = None
         # The first byte of a short map holds its length, which differs from the dict's if a key is repeated.
         if type(value) is dict and block[0] == 0x80 + len(value) and _is_entry_list(value.get(b"Entries")):

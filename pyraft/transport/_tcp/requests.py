@@ -5,8 +5,6 @@ commands, and ``FirstMembers`` is the initial configuration. See ``codec`` for t
 RPCs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any

@@ -6,8 +6,6 @@ command outcomes, ``FirstMembers`` is the initial configuration, and ``Refusal``
 application RPC was rejected. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ...configuration import Configuration, decode_configuration, encode_configuration

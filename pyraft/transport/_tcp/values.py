@@ -1,7 +1,5 @@
 """Encoding of scalars, timestamps and headers in hashicorp/raft's msgpack format, and validated field access."""
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from typing import Any
@@ -97,7 +95,7 @@ def get_header(fields: Fields, sender: bytes = b"") -> RpcHeader:
     try:
         if addr := fields[b"Addr"]:
             return _cached_header(fields[b"ID"], addr, fields[b"ProtocolVersion"])
-    except (KeyError, TypeError):  # A field is missing, or is a container, which cannot be hashed.
+    except KeyError, TypeError:  # A field is missing, or is a container, which cannot be hashed.
         pass
     return _decode_header(fields, sender)
 

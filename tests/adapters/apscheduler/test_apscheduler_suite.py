@@ -1,7 +1,5 @@
 """Run APScheduler's own job store tests, which are only in its source distribution."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tarfile

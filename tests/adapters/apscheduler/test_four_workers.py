@@ -1,7 +1,5 @@
 """Four worker processes share a job while workers and servers are killed and frozen."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for schedulers that share a job store, and for its settings."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

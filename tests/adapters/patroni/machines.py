@@ -1,7 +1,5 @@
 """Run Patroni and PostgreSQL as if on separate machines, and observe which databases accept writes."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Patroni's DCS contract, against real pyraft servers and without PostgreSQL."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

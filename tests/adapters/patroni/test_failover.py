@@ -1,7 +1,5 @@
 """Three Patronis with real PostgreSQL lose no acknowledged row and never have two primaries."""
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Run tooz's own tests, which are part of its wheel."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

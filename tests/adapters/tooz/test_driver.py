@@ -1,7 +1,5 @@
 """Tests for what tooz's own suite leaves out: settings, failures, forks and green threads."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for ``pyraft completion`` in a real, interactive bash."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

@@ -1,7 +1,5 @@
 """A test that browses the dashboard in Chromium while the processes of a cluster are killed."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Client

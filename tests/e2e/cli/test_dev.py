@@ -1,7 +1,5 @@
 """Tests for ``pyraft dev``, including every command of the tutorial."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A test of export, import, mappings and the expiry callback that kills the leader's process in the middle."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A test of TTLs and ``delete_prefix`` that kills the leader's process and then repeats elections."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

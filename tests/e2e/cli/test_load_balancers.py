@@ -1,7 +1,5 @@
 """Tests for the CLI behind proxies that rewrite paths, balance requests or lose responses."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

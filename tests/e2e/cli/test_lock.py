@@ -1,7 +1,5 @@
 """Tests for ``pyraft lock NAME -- PROGRAM``."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

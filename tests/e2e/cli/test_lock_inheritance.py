@@ -1,7 +1,5 @@
 """A program inherits signals, descriptors and the terminal under ``pyraft lock`` as it does under flock(1)."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -1,7 +1,5 @@
 """Tests for the membership changes and error messages of ``pyraft members``."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.cli import cluster, main

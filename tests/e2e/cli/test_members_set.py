@@ -1,7 +1,5 @@
 """``pyraft members set``, leader priority and the failure tolerance, on processes whose leader is killed."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
@@ -20,7 +18,7 @@ pytestmark = pytest.mark.slow
 def get(server, path):
     try:
         response = send_http(server, "GET", path)
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return {}
     return response.json
 

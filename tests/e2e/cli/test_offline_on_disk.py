@@ -1,7 +1,5 @@
 """Tests for the offline commands and ``recover_cluster`` on a directory with a checkpoint and no snapshot."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

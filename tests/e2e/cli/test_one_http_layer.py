@@ -1,7 +1,5 @@
 """``Client`` and the CLI share one HTTP layer, so they treat the same failure alike."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

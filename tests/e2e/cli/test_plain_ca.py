@@ -1,7 +1,5 @@
 """The CLI accepts the same certificates as servers and ``Client``, whatever Python's default checks are."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the CLI behind a proxy that forwards a write, loses the response and returns its own error."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

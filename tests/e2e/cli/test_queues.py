@@ -1,7 +1,5 @@
 """A test of delays, dead letters and limits that kills the leader's process in the middle."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Tests for how the CLI validates arguments and handles responses from proxies and failing servers."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for the arguments, warnings and signal handling of ``pyraft serve``."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

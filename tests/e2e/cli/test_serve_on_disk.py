@@ -1,7 +1,5 @@
 """Tests that run ``pyraft serve --fsm`` with an SQLite state machine in real processes, and kill them."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from http.client import HTTPException

@@ -1,7 +1,5 @@
 """Tests that run ``pyraft serve`` in real processes and kill them while clients are writing."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for ``pyraft status`` in a terminal."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

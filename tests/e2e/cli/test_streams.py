@@ -1,7 +1,5 @@
 """Tests for the CLI with closed, broken or unusual standard streams, as in cron jobs and pipelines."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

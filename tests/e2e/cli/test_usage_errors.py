@@ -1,7 +1,5 @@
 """Tests that common usage mistakes produce an error message that explains the fix."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import io

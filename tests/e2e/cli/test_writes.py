@@ -1,7 +1,5 @@
 """Tests that each write of the CLI has the same outcome with a session and at the session limit."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Evaluate docs/alerts.yml with promtool, for one Prometheus that monitors two clusters."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Check that the functions that ARCHITECTURE.md names in the life of a command exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

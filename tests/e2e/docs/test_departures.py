@@ -1,7 +1,5 @@
 """Check that each departure from Raft has a reason, its assumptions and tests that exist."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

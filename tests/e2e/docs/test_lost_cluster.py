@@ -1,7 +1,5 @@
 """Follow the runbooks for a lost cluster and, in pods or an own program, for a lost quorum."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Run the example in docs/how-to/migrate-from-pysyncobj.md that copies the state of a PySyncObj cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

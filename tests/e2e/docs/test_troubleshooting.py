@@ -1,7 +1,5 @@
 """Check that the messages by which the troubleshooting page is indexed occur in the source."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

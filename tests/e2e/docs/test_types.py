@@ -1,7 +1,5 @@
 """Type-check the documentation's code and the examples, which users copy into type-checked projects."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

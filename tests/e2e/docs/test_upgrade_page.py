@@ -1,7 +1,5 @@
 """Migrate the directory of a plain state machine with the class in docs/operations/upgrade.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validate the files in examples/deploy and run clusters with the commands that they contain."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Run the examples, and verify that the failover demo's checks detect bad data."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -1,7 +1,5 @@
 """Run examples/orders.py as three processes, and kill each of them while a client places orders."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import sqlite3

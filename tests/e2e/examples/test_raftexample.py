@@ -1,7 +1,5 @@
 """Verify that examples/raftexample behaves as its README describes."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil
@@ -124,7 +122,7 @@ class Cluster:
         """Return whether the member responds to a GET of ``path`` with ``value``."""
         try:
             return self.send(id, "GET", path) == (200, value)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
 
 

@@ -3,8 +3,6 @@
 The exit code is 1 if a history is inconsistent, a scenario fails or a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -3,8 +3,6 @@
 A preloaded library would miss etcd, which does not call libc. strace cannot single out writes with O_DSYNC.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -3,8 +3,6 @@
 This module is their first process. When it exits, the kernel ends all other processes, links and mounts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

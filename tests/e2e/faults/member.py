@@ -4,8 +4,6 @@
 few routes of the HTTP API that the scenarios use.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import signal

@@ -3,8 +3,6 @@
 The calling process's own namespace is the router, and holds the clients. It has no link to any other network.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The faults, what is measured during each, and the targets."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable

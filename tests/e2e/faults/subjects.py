@@ -1,7 +1,5 @@
 """The servers under test: how to start one with default settings, and how to use it over plain HTTP."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -3,8 +3,6 @@
 Use ``make faults`` for all scenarios and their times.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients that write to a mixed cluster continuously, through leader changes and failures."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 
@@ -82,7 +80,7 @@ class Writers:
         except OperationError as error:
             assert error.outcome in ("refused", "unknown"), error
             return error.outcome
-        except (ServerExitedError, TimeoutError):
+        except ServerExitedError, TimeoutError:
             return "unknown"
         with self._done:
             self._acknowledged.append(command)
@@ -96,6 +94,6 @@ class Writers:
             try:
                 if member.send("status").result(_STATUS_SECONDS)["state"] == "Leader":
                     return member
-            except (ServerExitedError, OperationError, TimeoutError):
+            except ServerExitedError, OperationError, TimeoutError:
                 continue
         return (members or list(self._cluster.members.values()))[0]

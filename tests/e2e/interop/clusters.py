@@ -3,8 +3,6 @@
 All waits poll a condition, with a generous timeout that a passing test rarely approaches.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -5,8 +5,6 @@ process through /proc (Linux only), so the servers need no support for this. As 
 connections stay open but carry no data. Data sent during the partition arrives once it heals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Scenario steps for mixed clusters. Most steps end by waiting for the running servers to converge."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import time

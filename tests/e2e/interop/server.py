@@ -5,8 +5,6 @@ standard input, one JSON object per line. Responses are written to standard outp
 process exits when standard input is closed.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

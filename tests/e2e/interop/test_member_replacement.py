@@ -73,7 +73,7 @@ class MembershipChurn:
         cluster.restart(*[victim.id for victim in victims])
         try:
             pending.result(TIMEOUT)
-        except (ServerExitedError, OperationError):
+        except ServerExitedError, OperationError:
             pass  # The outcome is unknown, but the change is idempotent.
         cluster.change(do, member)
 

@@ -72,7 +72,7 @@ class FaultInjector:
 def _try(member: Member, do: str, **arguments: str) -> None:
     try:
         member.send(do, **arguments).result(2)
-    except (ServerExitedError, OperationError, TimeoutError):
+    except ServerExitedError, OperationError, TimeoutError:
         pass
 
 

@@ -8,8 +8,6 @@ Thread timing differs between runs, so a seed does not repeat a violation. Inste
 disks in after-cut/, and the logs, trace and final disks of each power-on in boot-N/.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import random

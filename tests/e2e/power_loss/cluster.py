@@ -3,8 +3,6 @@
 The members are forks of this process, which has imported pyraft for them and must therefore start no threads.
 """
 
-from __future__ import annotations
-
 import copy
 import faulthandler
 import multiprocessing
@@ -117,7 +115,7 @@ class Cluster:
             try:
                 if pipe.poll(0.1):
                     return pipe.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 return None
 
     def _send(self, id: str, request: tuple):

@@ -1,7 +1,5 @@
 """Choose the moments at which the power fails, and rebuild the disks for them."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

@@ -3,8 +3,6 @@
 A *tree* is the bytes of a file, or a dict from names to trees.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

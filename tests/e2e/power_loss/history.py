@@ -4,8 +4,6 @@ Each write has a unique number and must run only once. A state is a list of rows
 gave to a write, the write's number, and whether its payload is intact.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """The programs under test. Each runs in a process of its own, and serves the test's requests from a pipe."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import threading

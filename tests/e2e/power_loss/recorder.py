@@ -4,8 +4,6 @@ All members and the client append to one trace. Each prefix of it is therefore a
 cluster can lose power, and it tells which writes had been acknowledged by then.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """A round records a new cluster at work, and then restarts it from several cuts of that trace."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import shutil

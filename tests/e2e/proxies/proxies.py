@@ -1,7 +1,5 @@
 """Run nginx and HAProxy with the configurations in the deployment guide, changing only the addresses."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

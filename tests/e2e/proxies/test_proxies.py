@@ -1,7 +1,5 @@
 """Use a three-member cluster through real nginx and HAProxy, configured as in the deployment guide."""
 
-from __future__ import annotations
-
 import queue
 import random
 import subprocess

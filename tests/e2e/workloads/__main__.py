@@ -1,7 +1,5 @@
 """Run client workloads against real servers while killing and pausing them."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -3,8 +3,6 @@
 All timestamps come from the monotonic clock of a single machine.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet

@@ -1,7 +1,5 @@
 """Workloads in which client processes are also killed and paused, and then resume their work."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

@@ -1,7 +1,5 @@
 """A three-server cluster, and a fault injector that kills, pauses and restarts its servers."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator

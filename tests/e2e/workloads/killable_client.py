@@ -4,8 +4,6 @@ Run as ``python -m tests.e2e.workloads.killable_client KIND SERVERS JOURNAL NAME
 to the same journal.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random
@@ -76,7 +74,7 @@ def transfer(client: Client, journal: Journal, rng: random.Random, name: str) ->
     journal.record(transfer=id, was_done=None)
     try:
         client.write(puts, expect=expect).result()
-    except (ConflictError, NotAppliedError):
+    except ConflictError, NotAppliedError:
         journal.record(transfer=id, was_done=False)
     else:
         journal.record(transfer=id, was_done=True)

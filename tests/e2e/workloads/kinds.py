@@ -1,7 +1,5 @@
 """Workloads that use a cluster while its servers fail, and record the results for checking."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

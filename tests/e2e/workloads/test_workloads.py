@@ -3,8 +3,6 @@
 Use ``make workloads`` for longer runs.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.workloads.__main__ import KINDS, run

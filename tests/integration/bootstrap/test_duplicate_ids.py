@@ -2,8 +2,6 @@
 vote.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 from contextlib import closing

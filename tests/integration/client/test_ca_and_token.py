@@ -1,7 +1,5 @@
 """A client connects over TLS with a CA certificate and a bearer token, and has no certificate of its own."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``Client.with_timeout``."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

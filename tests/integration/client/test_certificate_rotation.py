@@ -1,7 +1,5 @@
 """Tests for reloading a client's certificate files, and for certificates that a server rejects."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Client, NotAppliedError

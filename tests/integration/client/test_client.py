@@ -1,7 +1,5 @@
 """Tests for the client's writes, reads and watches against servers that run in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

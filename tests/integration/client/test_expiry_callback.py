@@ -1,7 +1,5 @@
 """Tests for ``Client.on_session_expired``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """Tests for how a client chooses another server when the current one stops responding."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

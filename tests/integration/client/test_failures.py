@@ -1,7 +1,5 @@
 """Tests for client writes while servers crash, hang or reject requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import (

@@ -1,7 +1,5 @@
 """Tests that using a future in place of its result is reported, and that correct uses are not."""
 
-from __future__ import annotations
-
 import textwrap
 import warnings
 

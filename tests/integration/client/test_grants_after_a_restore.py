@@ -1,7 +1,5 @@
 """Tests for the locks and queue items that clients hold while a backup is restored."""
 
-from __future__ import annotations
-
 import io
 import sys
 

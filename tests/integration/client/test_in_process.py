@@ -1,7 +1,5 @@
 """Tests for ``Server.client()``, which reaches a server in the same process without a socket."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """Tests for programs that exit without closing their client."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests for servers given as URLs, durations with units, and options before the command."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that locks, semaphores, elections and queues stay exclusive when clients or servers fail."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import io

@@ -1,7 +1,5 @@
 """Lists of keys, dead letters, locks and queues that exceed a page, through ``Client``, HTTP and the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests for ``Client.mapping()``, a dict that several processes share."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests that clients do not wait forever at a member that still responds but is cut off from its cluster."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack
 from math import inf

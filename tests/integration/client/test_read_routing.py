@@ -1,7 +1,5 @@
 """Tests for which member serves a client's reads."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for clients that outlive a cluster that is recreated at the same addresses and reuses the same ids."""
 
-from __future__ import annotations
-
 import io
 import shutil
 

@@ -1,7 +1,5 @@
 """Tests for a client that only some members reject, as during a rolling change of tokens or versions."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Tests that clients keep working while every server of their cluster is replaced."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for a client behind a tunnel, where the addresses that members advertise lead to other servers."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

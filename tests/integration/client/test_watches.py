@@ -1,7 +1,5 @@
 """Tests for watches that are not read, or that no server serves."""
 
-from __future__ import annotations
-
 import logging
 import random
 import socket

@@ -1,7 +1,5 @@
 """Tests for application requests sent over the servers' Raft connections."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands from an event loop share a batch, but never depend on that loop running again."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import time

@@ -1,7 +1,5 @@
 """Tests that a failed server includes the cause in every exception that it raises or sets afterward."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a child forked from a process with a server cannot affect the parent."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

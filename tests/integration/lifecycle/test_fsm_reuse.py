@@ -1,7 +1,5 @@
 """A start refuses a state machine that another server uses or used, which would apply commands twice."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import FSM, ConfigError, Raft, Sessions

@@ -1,7 +1,5 @@
 """A full cluster lifecycle test over gRPC, LMDB and file snapshots, under continuous writes."""
 
-from __future__ import annotations
-
 import threading
 
 from pyraft import NothingNewToSnapshotError, NotLeaderError, TransferFailedError
@@ -45,7 +43,7 @@ def transfer_leadership(cluster: Cluster) -> None:
     old = cluster.leader()
     try:
         old.raft.leadership_transfer().result(WAIT_TIMEOUT)
-    except (NotLeaderError, TransferFailedError):
+    except NotLeaderError, TransferFailedError:
         pass  # a busy machine may trigger an election of its own
 
 

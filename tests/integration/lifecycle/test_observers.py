@@ -1,7 +1,5 @@
 """Tests for observers, leadership subscriptions, ``status()`` and ``stats()``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests that need real processes: kill -9, memory use, and servers that share no state."""
 
-from __future__ import annotations
-
 import sys
 import zlib
 

@@ -1,7 +1,5 @@
 """Back-to-back reads on clusters that confirm a read without waiting: one voter, or an in-memory network."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests that ``reload_config`` is atomic and takes effect immediately."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import fields, replace
 

@@ -1,7 +1,5 @@
 """Tests for ``Raft.read``, which runs a function between two commands and is as fresh as ``read_index``."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

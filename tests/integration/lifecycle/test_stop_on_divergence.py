@@ -1,7 +1,5 @@
 """The report of a divergence, and the conditions under which ``stop_on_divergence`` stops a server."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an exception raised by the FSM for a command is logged if no caller retrieves it."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import subprocess

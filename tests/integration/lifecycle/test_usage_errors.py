@@ -1,7 +1,5 @@
 """Tests that common usage mistakes produce errors that say how to fix them."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

@@ -1,7 +1,5 @@
 """Tests for the errors that the caller gets when a new server's address responds in an unexpected way."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import RaftError

@@ -1,7 +1,5 @@
 """Tests that ``wait_for_leader`` can be awaited without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """Tests for adding, removing, promoting and demoting members while commands are written."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import (

@@ -1,7 +1,5 @@
 """Tests for leadership transfer, campaigns, leader verification, reads and leadership notifications."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a server explains why it has no leader, in timeout errors, in its status and in its log."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Clusters whose members all start from one program and one list of voters, as under an orchestrator."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``recover_cluster`` after permanent quorum loss, and for the files that list the survivors."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import time

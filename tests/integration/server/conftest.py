@@ -1,7 +1,5 @@
 """Fixtures for the tests of the HTTP server."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for a ``Server`` used on an asyncio event loop, where blocking until it stops is not allowed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``pyraft backup``, ``pyraft restore`` and their HTTP routes on a running cluster."""
 
-from __future__ import annotations
-
 import io
 import json
 import socket

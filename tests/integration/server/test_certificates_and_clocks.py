@@ -1,7 +1,5 @@
 """Tests for what ``pyraft status`` reports when a certificate has expired or a clock is wrong."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """How the leader raises the cluster version, and the features that depend on it."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

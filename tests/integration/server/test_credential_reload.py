@@ -1,7 +1,5 @@
 """Tests for reloading the token file and the certificates while a server runs."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import logging
@@ -247,7 +245,7 @@ def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
             ):
                 connection.sendall(b"GET /v1/health HTTP/1.1\r\nHost: store.example\r\n\r\n")
                 return connection.recv(1 << 16).startswith(b"HTTP/1.1 200")
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return False
 
     put(first)

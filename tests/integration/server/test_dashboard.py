@@ -1,7 +1,5 @@
 """Tests for the dashboard at ``/``: its event stream, the health assessment, and rendering in a browser."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

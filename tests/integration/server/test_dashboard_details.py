@@ -1,7 +1,5 @@
 """What the dashboard shows of a large, an unusual or an outdated state, in a real browser."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time

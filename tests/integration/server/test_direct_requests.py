@@ -1,7 +1,5 @@
 """Tests for the requests that run without a task, and for their interplay with those that have one."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests for ``pyraft export``, ``pyraft import`` and ``GET /v1/export``."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The failure tolerance in ``Raft.status()``, the HTTP status, ``pyraft status`` and the metrics."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a child forked from a serving process keeps none of the server's sockets and can exit normally."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for an empty server whose ``bootstrap`` lists only itself."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Tests for the gateway under simulated faults: forwarded commands apply at most once, and reads are fresh."""
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

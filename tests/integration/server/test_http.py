@@ -1,7 +1,5 @@
 """Tests for the HTTP API: any member accepts any request and reports its outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import resource

@@ -1,7 +1,5 @@
 """The start and the end of the threads that serve HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

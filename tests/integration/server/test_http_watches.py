@@ -1,7 +1,5 @@
 """Tests for the event streams of the HTTP API."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

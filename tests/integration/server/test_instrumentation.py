@@ -3,8 +3,6 @@
 Instrumentation affects the whole process, so the cluster runs in a subprocess. Its spans stay in memory.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

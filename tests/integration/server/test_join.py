@@ -1,7 +1,5 @@
 """Tests for joining a cluster, rejoining after disk loss, and client authentication."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 from http.client import HTTPSConnection

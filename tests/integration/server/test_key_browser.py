@@ -1,7 +1,5 @@
 """Tests for the dashboard's key browser, and for the truncated key listing that it reads."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode
 

@@ -1,7 +1,5 @@
 """Tests for ``delete_prefix``, counters with a TTL and the remaining TTL in the client, HTTP and the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import io

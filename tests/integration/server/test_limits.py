@@ -1,7 +1,5 @@
 """Tests that an overloaded server rejects requests immediately and does not apply them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from threading import Event
 

@@ -1,7 +1,5 @@
 """Tests for a member that loses its disk and restarts with the same ``--join`` command line."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from pyraft.server import Server

@@ -1,7 +1,5 @@
 """Releases without a class version: which calls the manifest allows, and what the members report."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import field, make_dataclass, replace

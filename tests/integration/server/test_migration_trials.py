@@ -1,7 +1,5 @@
 """The trial of a migration on every member, before the migration enters the log."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import CommandFailedError, ConfigError, Replicated, command, query

@@ -1,7 +1,5 @@
 """Tests that the HTTP API either honors every parameter, condition and body, or rejects the request."""
 
-from __future__ import annotations
-
 import hashlib
 import socket
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Tests for watches that are up to date, which the server feeds without waking their tasks."""
 
-from __future__ import annotations
-
 import io
 import json
 import socket

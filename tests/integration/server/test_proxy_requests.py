@@ -1,7 +1,5 @@
 """Tests for the requests that proxies and load balancers send, and for sharing a process with uvicorn."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Tests for the queue options in the client, the HTTP API, the CLI and the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

@@ -1,7 +1,5 @@
 """A queue item that keeps failing backs off, so that it does not starve the others."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """A delayed queue item is never delivered early, and neither elections nor restarts postpone it for long."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.store import commands

@@ -1,7 +1,5 @@
 """Tests that a finished request does not depend on the garbage collector, which ``pyraft serve`` runs rarely."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The rights that the routes for queues, locks and the set of voters require."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 

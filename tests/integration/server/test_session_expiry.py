@@ -1,7 +1,5 @@
 """Tests for session expiry under simulated faults."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the HTTP routes of client sessions, on both the leader and a follower."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """A restore ends every client session, and nothing is granted while an earlier holder may still rely on it."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

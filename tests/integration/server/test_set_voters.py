@@ -1,7 +1,5 @@
 """Invalid and failing requests to ``POST /v1/members`` and ``pyraft members set``."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import ConfigError, Replicated

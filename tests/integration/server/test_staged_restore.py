@@ -1,7 +1,5 @@
 """Tests that clients never see the state of a backup that the leader stages and then rolls back."""
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Every view of a cluster reports a stuck state machine, and none of them waits for its lock."""
 
-from __future__ import annotations
-
 import json
 import threading
 from urllib.request import urlopen

@@ -1,7 +1,5 @@
 """A ``Server`` that stops as the leader transfers leadership first."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from contextlib import ExitStack

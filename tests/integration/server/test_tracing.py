@@ -3,8 +3,6 @@
 OpenTelemetry can be configured only once per process, so the traced cluster runs in a subprocess.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

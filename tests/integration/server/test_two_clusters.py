@@ -1,7 +1,5 @@
 """Tests for a CLI command that reaches two clusters whose members have the same ids."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.cli import main

@@ -1,7 +1,5 @@
 """Tests of the warning about undeclared types, and that following its advice changes no stored outcome."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests for removing or demoting a running voter while another voter is down."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.cli import main

@@ -1,7 +1,5 @@
 """The version gate in a new cluster, with a member down, and on a member that has not caught up."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """Clients and operators of a cluster in which a member's state is wrong."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

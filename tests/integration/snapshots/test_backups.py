@@ -1,7 +1,5 @@
 """Tests for backing up a running cluster and restoring the backup."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

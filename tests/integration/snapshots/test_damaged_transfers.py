@@ -1,7 +1,5 @@
 """A snapshot that changes between its sender and its receiver is not installed."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for a snapshot directory that belongs to another cluster, such as after swapped mounts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that ``Raft.restore`` changes nothing, and the leader continues, if the FSM cannot read the backup."""
 
-from __future__ import annotations
-
 import io
 import json
 

@@ -1,7 +1,5 @@
 """Tests for an in-memory state whose snapshots, transfers, restores and replays take long."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """Servers whose state machine is on disk: startup, checkpoints, transfers, restores and disk failures."""
 
-from __future__ import annotations
-
 import errno
 import io
 import logging

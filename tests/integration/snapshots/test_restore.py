@@ -1,7 +1,5 @@
 """Tests for user restores, which replace the state of the entire cluster with an external snapshot."""
 
-from __future__ import annotations
-
 import io
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The messages for a state that the state machine cannot open or restore."""
 
-from __future__ import annotations
-
 import io
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for when snapshots are taken: by entry count, by bytes, after startup and on repeated requests."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for taking snapshots, compacting the log, sending snapshots and starting from them."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import itertools

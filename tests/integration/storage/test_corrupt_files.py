@@ -6,8 +6,6 @@ memory and undetected corruption can kill the process. To try any other range of
     python -m tests.integration.storage.test_corrupt_files DIRECTORY FIRST LAST
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

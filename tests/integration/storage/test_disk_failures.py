@@ -372,7 +372,7 @@ def _can_mount() -> bool:
         tried = subprocess.run(
             ["unshare", "-Urm", "mount", "-t", "tmpfs", "tmpfs", "/mnt"], capture_output=True, timeout=10
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return tried.returncode == 0
 

@@ -1,7 +1,5 @@
 """Tests for ``LMDBStore`` under disk faults, process crashes and operator mistakes."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """Model-based test: after any sequence of calls and reopens, ``LMDBStore`` holds the same data as a dict."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for deleting, moving or replacing the data directory of a running server."""
 
-from __future__ import annotations
-
 import shutil
 
 from pyraft import Config, Raft, StorageError

@@ -1,7 +1,5 @@
 """An I/O error is not corruption, so a service manager restarts the server. Lost files are."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from itertools import count

@@ -4,8 +4,6 @@ Dropping packets needs a privilege that some systems grant only to root. If the 
 runs in a subprocess with its own user and network namespaces.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

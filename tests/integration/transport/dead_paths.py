@@ -1,7 +1,5 @@
 """Helpers that silently drop the packets of a connection, without notifying either end."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests for certificate expiry warnings, and for reloading certificate files while a server runs."""
 
-from __future__ import annotations
-
 import resource
 import shutil
 import time

@@ -3,8 +3,6 @@
 Heartbeats use a different connection, so they would not reveal the failure.
 """
 
-from __future__ import annotations
-
 import io
 import socket
 import threading

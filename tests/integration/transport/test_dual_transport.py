@@ -1,7 +1,5 @@
 """The transport of a ``Server``, which uses TCP where the peer supports it and gRPC elsewhere."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

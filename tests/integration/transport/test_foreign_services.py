@@ -1,7 +1,5 @@
 """Tests that an unrelated service on a dead peer's port is not mistaken for a voter of an older version."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """An encrypted private key is rejected with a clear error. OpenSSL must never prompt for the passphrase."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

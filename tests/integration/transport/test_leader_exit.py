@@ -1,7 +1,5 @@
 """Detecting a leader's exit over real sockets, and connecting over a slow link."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

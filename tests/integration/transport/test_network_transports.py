@@ -1,7 +1,5 @@
 """Behavior that the gRPC and TCP transports have in common."""
 
-from __future__ import annotations
-
 import io
 from contextlib import closing, suppress
 from queue import Queue

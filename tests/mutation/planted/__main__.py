@@ -1,7 +1,5 @@
 """Run each mutant in the catalogue against its tests, and report which mutants they catch."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import defaultdict

@@ -8,8 +8,6 @@ as plain string literals. The original text must occur exactly once in the file.
 when a change to the library leaves a mutant stale.
 """
 
-from __future__ import annotations
-
 from . import (
     admissions,
     batching,

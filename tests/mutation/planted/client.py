@@ -1,7 +1,5 @@
 """Mutants of client sessions, locks, mappings and watches, including the server side of a watch."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 CLIENT_SESSION = Suite(

@@ -1,7 +1,5 @@
 """Mutants of leadership transfer, membership changes, snapshots and reads, as in the Raft dissertation."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 DISSERTATION = Suite(

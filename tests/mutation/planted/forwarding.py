@@ -1,7 +1,5 @@
 """Mutants of ``apply(forward=True)``."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 FORWARDING = Suite(

@@ -1,7 +1,5 @@
 """Mutants of the LMDB log store and its journal."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 LOG_STORE = Suite(

@@ -1,7 +1,5 @@
 """Mutants of dead connection detection and replication over slow links."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 DEAD_CONNECTIONS = Suite(

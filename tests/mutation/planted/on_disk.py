@@ -1,7 +1,5 @@
 """Mutants in the order of the durable steps of an on-disk state machine."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 DURABLE_STEPS = Suite(

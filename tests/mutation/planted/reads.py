@@ -1,7 +1,5 @@
 """Mutants of reads with bounded staleness, and of direct read index rounds."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 BOUNDED_STALENESS = Suite(

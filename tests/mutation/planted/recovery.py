@@ -1,7 +1,5 @@
 """Mutants of snapshot selection at startup, and recovery from quorum loss."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 RECOVERY = Suite(

@@ -1,7 +1,5 @@
 """Mutants in retried recovery steps, in the order of syncs, and in what a replaced state leaves for a restart."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 RETRIES = Suite(

@@ -1,7 +1,5 @@
 """Mutants of sessions, session expiry, locks and queues on the server."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 SESSION_EXPIRY = Suite(

@@ -1,7 +1,5 @@
 """Mutants of taking snapshots, restoring backups and detecting foreign snapshots."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 INTERRUPTED_RESTORES = Suite(

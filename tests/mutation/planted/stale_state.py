@@ -1,7 +1,5 @@
 """Mutants that mishandle a variable which outlives one attempt. Most do harm only in a later attempt."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 ROLES = Suite(

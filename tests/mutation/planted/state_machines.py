@@ -1,7 +1,5 @@
 """Mutants of the key-value store, command deduplication and the check against reusing a state machine."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 FSM_REUSE = Suite(

@@ -1,7 +1,5 @@
 """The structure of the mutant catalogue."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tests.mutation.simulated.mutant import Mutant

@@ -1,7 +1,5 @@
 """Tests that the mutants apply to the current library, and that the runner classifies them correctly."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mutation.planted.__main__ import main

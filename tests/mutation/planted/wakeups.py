@@ -1,7 +1,5 @@
 """Mutants of the signals and wake-up chains that real threads wait on."""
 
-from __future__ import annotations
-
 from .suite import Suite
 
 WAKEUP_CHAIN = Suite(

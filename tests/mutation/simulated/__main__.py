@@ -1,7 +1,5 @@
 """Run the simulator against every mutant in the catalogue, and report which mutants it catches."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Mutants of applying committed entries to the state machine."""
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = [

@@ -10,8 +10,6 @@ literals, and use absolute imports in ``after``. The text in ``before`` must occ
 If no seed can be relied on to catch a mutant, write a test in ``tests/sim/`` and name its file in ``script``.
 """
 
-from __future__ import annotations
-
 from . import (
     applying,
     commitment,

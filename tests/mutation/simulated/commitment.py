@@ -8,8 +8,6 @@ These changes are left out because another layer makes them harmless:
   entry of the current term.
 """
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = [

@@ -5,8 +5,6 @@ These changes are left out because another layer makes them harmless:
 - Counting a voter twice: a candidate sends each voter one request per election.
 """
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = [

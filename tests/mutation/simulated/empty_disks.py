@@ -1,7 +1,5 @@
 """Mutants that need a server with an empty disk while leadership is transferred or the leader is lost."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

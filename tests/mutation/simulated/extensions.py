@@ -1,7 +1,5 @@
 """Mutants that need log entries with extensions."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

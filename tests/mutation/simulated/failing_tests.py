@@ -1,7 +1,5 @@
 """Run tests against a mutant, in a copy of the project."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ These changes are left out because another layer makes them harmless:
 - Accepting commands during a leadership transfer: the transfer fails, but nothing is lost.
 """
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

@@ -1,7 +1,5 @@
 """Mutants of the lease duration that need extreme clock drift or slow responses."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

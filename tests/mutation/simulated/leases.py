@@ -9,8 +9,6 @@ These changes are left out because another layer makes them harmless:
 - Reading the clock before the configuration: a lease is counted against the configuration in effect.
 """
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = [

@@ -1,7 +1,5 @@
 """Mutants of the stored log, its checksums and recovery at startup."""
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = [

@@ -1,7 +1,5 @@
 """Mutants of configuration changes, and servers that join or leave."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

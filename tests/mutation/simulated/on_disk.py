@@ -1,7 +1,5 @@
 """Mutants in how sessions are committed with an on-disk state."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = (

@@ -1,7 +1,5 @@
 """Mutants that need a slow restore, persist or transfer of a snapshot while newer snapshots arrive."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

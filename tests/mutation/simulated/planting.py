@@ -1,7 +1,5 @@
 """Apply a mutant to a copy of the library."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from hashlib import blake2b

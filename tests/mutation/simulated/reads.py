@@ -5,8 +5,6 @@ These changes are left out because another layer makes them harmless:
 - A leader that waits only for the responses to its latest round: the next check records the oldest again.
 """
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

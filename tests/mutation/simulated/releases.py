@@ -1,7 +1,5 @@
 """Mutants in how a new release of an application takes over the state."""
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = (

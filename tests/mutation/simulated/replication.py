@@ -5,8 +5,6 @@ These changes are left out because another layer makes them harmless:
 - Continuing after a broken stream without rewinding: the replicator probes first.
 """
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = [

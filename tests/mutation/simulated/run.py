@@ -6,8 +6,6 @@ after every step, and the next run resumes from them. Changing the library or a 
 results. A mutant that names a script gets seeds only if the script does not catch it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

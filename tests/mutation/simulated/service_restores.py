@@ -1,7 +1,5 @@
 """Mutants in how a restored backup treats sessions, locks and queues."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = (

@@ -6,8 +6,6 @@ These changes are left out because another layer makes them harmless:
   ahead, so it does not read in between.
 """
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = [

@@ -5,8 +5,6 @@ Such a mutant fails as soon as it runs, so it looks caught although no invariant
 their failure.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import collections

@@ -1,7 +1,5 @@
 """Mutants of leaderships and of reads that wait for a state."""
 
-from __future__ import annotations
-
 from .mutant import Mutant
 
 MUTANTS = (

@@ -7,8 +7,6 @@ These changes are left out because another layer makes them harmless:
 - A rejection that wakes no thread: another check follows a moment later.
 """
 
-from __future__ import annotations
-
 from .mutant import Edit, Mutant
 
 MUTANTS = [

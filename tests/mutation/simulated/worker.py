@@ -7,8 +7,6 @@ The worker prints one line of JSON per seed and exits after the first failure. I
 than a module, so that the copy is the only version of the library on the path.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

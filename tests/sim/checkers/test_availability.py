@@ -1,7 +1,5 @@
 """Tests for the availability checker: an undisturbed quorum must make progress while faults are active."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.testing.checkers.availability import AvailabilityChecker

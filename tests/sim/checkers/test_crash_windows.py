@@ -1,7 +1,5 @@
 """Tests that the simulator crashes servers between every pair of related durable writes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from pyraft.runtime.limits import Limits

@@ -1,7 +1,5 @@
 """The checks that object to a wrong step before it does any harm. Each script passes until its bug is planted."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from math import inf

@@ -1,7 +1,5 @@
 """Tests that the cluster passes the check of lasting faults, and that each of its demands can fail."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

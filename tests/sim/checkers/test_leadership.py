@@ -1,7 +1,5 @@
 """Tests for the leadership checks: a healthy leader is not deposed, and leadership transfers succeed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

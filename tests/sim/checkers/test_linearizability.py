@@ -1,7 +1,5 @@
 """Tests for the linearizability checker, using histories with a known result."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the checkers detect injected bugs in membership changes, leadership transfers and reads."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The service workload notices a restored state that differs, and survives runs at the store's limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.errors import StateFullError

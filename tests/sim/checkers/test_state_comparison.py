@@ -1,7 +1,5 @@
 """Tests that the servers' states are compared regardless of how the state machine produces snapshots."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 

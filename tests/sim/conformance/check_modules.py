@@ -1,7 +1,5 @@
 """The modules that implement ``check_transport``, so that a test can patch a name in all of them."""
 
-from __future__ import annotations
-
 import importlib
 
 from pyraft.testing.conformance import transport, transport_pair

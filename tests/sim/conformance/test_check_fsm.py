@@ -1,7 +1,5 @@
 """Tests that check_fsm() detects broken state machines and explains each failure."""
 
-from __future__ import annotations
-
 import contextvars
 import datetime
 import importlib

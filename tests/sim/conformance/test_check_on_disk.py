@@ -1,7 +1,5 @@
 """``check_fsm`` accepts correct on-disk state machines, and names the mistake of each incorrect one."""
 
-from __future__ import annotations
-
 import pickle
 import tempfile
 from pathlib import Path

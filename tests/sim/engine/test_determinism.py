@@ -1,7 +1,5 @@
 """Tests that a seed produces the same run within a process, across processes and across hash seeds."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a simulation rejects real clocks, threads and randomness, and reports tasks that hang."""
 
-from __future__ import annotations
-
 import _thread
 import gc
 import importlib

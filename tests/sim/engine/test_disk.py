@@ -1,7 +1,5 @@
 """Tests that the simulated disk meets the log store contract and fails only as a real disk would."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.errors import CorruptStoreError, StorageError, StoreFullError

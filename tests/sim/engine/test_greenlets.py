@@ -1,7 +1,5 @@
 """Tests that tasks behave the same on greenlets as on threads, including when they fail."""
 
-from __future__ import annotations
-
 import _thread
 import sys
 import threading

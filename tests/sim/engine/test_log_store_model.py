@@ -5,8 +5,6 @@ one reports false failures. Both stores receive the same calls, and each result 
 in a dict.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

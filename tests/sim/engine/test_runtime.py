@@ -1,7 +1,5 @@
 """Tests for ``Scheduler.wait_until``."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.testing.sim.scheduler import Scheduler

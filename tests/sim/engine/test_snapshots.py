@@ -4,8 +4,6 @@ The timeouts are implemented for every transport in ``transport/_snapshot_stream
 in virtual time.
 """
 
-from __future__ import annotations
-
 from io import BytesIO
 
 import pytest

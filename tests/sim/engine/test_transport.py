@@ -1,7 +1,5 @@
 """Run the transport conformance checks against the simulated transport, with simulated time and threads."""
 
-from __future__ import annotations
-
 import importlib
 import threading
 from queue import Empty

@@ -1,7 +1,5 @@
 """Tests for simulated clients: omitted operations, bursts, short timeouts and rejected commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import FSM, BatchingFSM

@@ -1,7 +1,5 @@
 """Short seeds: how they are drawn, that they pass, and that they find bugs which need an aimed fault."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from itertools import chain, count, islice

@@ -1,7 +1,5 @@
 """Tests for the effect of each fault, the validation of its arguments, and the detection of lost writes."""
 
-from __future__ import annotations
-
 import math
 import random
 from itertools import pairwise

@@ -4,8 +4,6 @@ With ``preempt_lines``, a fault's thread can be preempted inside ``raft.state`` 
 that server. Only one seed in many thousands hits this, so these tests force it once at every call site.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 

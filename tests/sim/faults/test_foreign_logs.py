@@ -1,7 +1,5 @@
 """Tests that a server with a foreign log has no effect on the simulated cluster that it is added to."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.config import Config

@@ -1,7 +1,5 @@
 """Tests for lease reads: each fault that attacks the read lease detects the bug that it targets."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the faults that aim at single requests, and of the checkers that go with them."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import CommandTooLargeError, Config

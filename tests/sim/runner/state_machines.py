@@ -1,7 +1,5 @@
 """Correct and faulty state machines for testing the simulator's command line."""
 
-from __future__ import annotations
-
 import io
 import json
 

@@ -2,8 +2,6 @@
 message.
 """
 
-from __future__ import annotations
-
 import random
 from math import inf, nan
 

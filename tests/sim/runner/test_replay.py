@@ -1,7 +1,5 @@
 """Tests that ``replay`` reproduces a run exactly and that ``shrink`` minimizes a failing scenario."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the output, saved files and exit codes of ``python -m pyraft.testing run``."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

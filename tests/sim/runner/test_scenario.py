@@ -1,7 +1,5 @@
 """Tests for drawing scenarios from a seed, serializing them, and omitting parts of them."""
 
-from __future__ import annotations
-
 import json
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A campaign leaves no caller waiting, lets no copy of a server lead, and does not disable read leases."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Observer

@@ -1,7 +1,5 @@
 """Each script tempts a server to commit an entry that is then overwritten, or to drop one that is committed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

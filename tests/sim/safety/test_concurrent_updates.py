@@ -1,7 +1,5 @@
 """One client's updates of a key take turns, and each keeps its own outcome."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Config, NotAppliedError

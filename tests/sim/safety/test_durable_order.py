@@ -1,7 +1,5 @@
 """A position is synced before it is published, and published before it is used."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

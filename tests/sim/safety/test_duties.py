@@ -1,7 +1,5 @@
 """A state machine follows the same rules however its member starts, and pyraft's requests have their own channels."""
 
-from __future__ import annotations
-
 import decimal
 from contextlib import contextmanager
 from decimal import Decimal

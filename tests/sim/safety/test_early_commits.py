@@ -1,7 +1,5 @@
 """A follower with a waiting caller commits before it writes, but only what the request's checks have verified."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations_with_replacement
 

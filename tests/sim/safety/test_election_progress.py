@@ -1,7 +1,5 @@
 """Rivals, slow disks and peers without pre-vote do not keep a cluster from electing a leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.core.roles.candidate import Candidate

@@ -1,7 +1,5 @@
 """A follower's election timer follows what happened last: a refusal, a contact, a vote or a new setting."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

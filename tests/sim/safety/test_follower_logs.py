@@ -1,7 +1,5 @@
 """Every request that a leader can build from a short log, against every short log of a follower."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations_with_replacement
 

@@ -1,7 +1,5 @@
 """What a follower concludes from a request, apart from which entries to store."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

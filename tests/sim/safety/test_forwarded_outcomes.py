@@ -1,7 +1,5 @@
 """Both ends of forwarding, step by step: every order of the response, the entries and a snapshot."""
 
-from __future__ import annotations
-
 from itertools import product
 from types import SimpleNamespace
 

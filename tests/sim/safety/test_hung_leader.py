@@ -1,7 +1,5 @@
 """A leader that cannot serve writes is replaced by one that can, and a fault that all members share changes nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import RaftState

@@ -1,7 +1,5 @@
 """What a candidate has learned in one round or campaign neither misleads the next one, nor is lost too early."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

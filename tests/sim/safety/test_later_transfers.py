@@ -1,7 +1,5 @@
 """What a leader has decided for one transfer does not apply to the next one."""
 
-from __future__ import annotations
-
 from pyraft.core.state.events import TransferRequested
 from pyraft.futures import RaftFuture
 from pyraft.messages import TimeoutNowRequest

@@ -1,7 +1,5 @@
 """What a leader counts as a copy of an entry, including responses that no healthy follower would send."""
 
-from __future__ import annotations
-
 from itertools import product
 from queue import Queue
 

@@ -1,7 +1,5 @@
 """A list of several pages shows the state at one log index."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Config

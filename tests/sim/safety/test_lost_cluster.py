@@ -1,7 +1,5 @@
 """Servers that lose their disks with ``allow_new_cluster=False``, and restores that skip many indexes."""
 
-from __future__ import annotations
-
 import io
 import json
 from math import inf

@@ -1,7 +1,5 @@
 """A server with an empty disk acts on the latest responses of its peers, and stops asking once it has started."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Each recovery step that a running server retries, with its first attempt failing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import wraps
 from itertools import product

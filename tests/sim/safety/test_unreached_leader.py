@@ -1,7 +1,5 @@
 """A follower that hears from its leader but cannot reach it says so, and a brief refusal raises no alarm."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Config, NotDeliveredError

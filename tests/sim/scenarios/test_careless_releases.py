@@ -1,7 +1,5 @@
 """The short seeds of the releases workload, and single deployments on their cluster."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from random import Random

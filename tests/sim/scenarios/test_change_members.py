@@ -1,7 +1,5 @@
 """``Raft.change_members`` in a simulated cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients with default cluster settings under overload, slowness, a silent leader and churn."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, deque
 from functools import partial

@@ -1,7 +1,5 @@
 """State machines whose commands have different outcomes on different servers."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

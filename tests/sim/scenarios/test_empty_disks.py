@@ -1,7 +1,5 @@
 """Scenarios in which a server starts with an empty disk and the cluster needs its vote to make progress."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.config import Config

@@ -1,7 +1,5 @@
 """Only a member that has applied the state and has not diverged is promoted or given leadership."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -4,8 +4,6 @@ Under each condition, the leader stays unless it is restarted, no command fails 
 is lost, and no problem outlasts its cause. All members have the default settings.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import permutations

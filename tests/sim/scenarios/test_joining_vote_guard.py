@@ -1,7 +1,5 @@
 """Tests for a voter that loses its disk and restarts as a joining server, with no member list to query."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A key's TTL runs on through elections, restarts and snapshots, and never ends early."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from io import BytesIO
 

@@ -1,7 +1,5 @@
 """``Config.leader_priority`` in a simulated cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios that test which server keeps or gains leadership."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.config import Config

@@ -1,7 +1,5 @@
 """Basic scenarios of elections, crashes, snapshots and reads, each a few virtual seconds long."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

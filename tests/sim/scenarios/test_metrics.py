@@ -1,7 +1,5 @@
 """Tests that the counters and histograms in ``METRICS`` change under common faults, deterministically."""
 
-from __future__ import annotations
-
 from pyraft.config import Config
 from pyraft.metrics import COUNTER, HISTOGRAM, METRICS
 from pyraft.testing import SimCluster

@@ -1,7 +1,5 @@
 """Tests for the warnings that a server logs while the cluster has no quorum, in virtual time."""
 
-from __future__ import annotations
-
 import logging
 
 from pyraft.testing import SimCluster

@@ -1,7 +1,5 @@
 """Crashes and power losses around every durable step of an on-disk state machine."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """An SQLite state that the leader sends without writing a copy, and commands during a compaction."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Under overload, ``apply(forward=True)`` uses the state machine's capacity, and the excess is not applied."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import count, cycle

@@ -1,7 +1,5 @@
 """Scenarios in which the leader's process is paused for longer than the quorum check allows."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Config, RaftState

@@ -1,7 +1,5 @@
 """A server that makes no progress says so, and a leader hands over only to a member that does better."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a member recovers its volatile state if it restarts before the leader notices the outage."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.testing import SimCluster

@@ -1,7 +1,5 @@
 """The leader rejects a membership change that would leave the reachable voters without a quorum."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

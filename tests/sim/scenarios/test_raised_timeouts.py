@@ -1,7 +1,5 @@
 """The quorum check follows ``heartbeat_timeout``, however that is set."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Config, RaftState, ReloadableConfig

@@ -1,7 +1,5 @@
 """Scenarios in which a cluster permanently loses its quorum and is recovered from one server."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

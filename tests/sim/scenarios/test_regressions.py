@@ -4,8 +4,6 @@ To add a scenario, run ``python -m pyraft.testing shrink --seed N --out FILE`` w
 ``tests/sim/scenarios/regressions/``, and describe the failure in the file's ``note`` field.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

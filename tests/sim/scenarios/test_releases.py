@@ -1,7 +1,5 @@
 """The workload that deploys the releases of an application."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

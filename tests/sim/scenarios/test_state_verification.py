@@ -1,7 +1,5 @@
 """``Raft.verify_state`` compares the members' states at one log index, and always ends with a clear result."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

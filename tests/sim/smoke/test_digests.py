@@ -4,8 +4,6 @@ Regenerate the committed digests with ``python -m tests.sim.smoke.test_digests -
 when the behavior of the simulator or the library changes, and the commit that changes them must explain why.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 range here.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

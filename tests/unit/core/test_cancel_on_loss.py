@@ -110,7 +110,7 @@ def test_the_loss_is_recognized_during_a_pause_in_an_error_handler(guarded, work
         async with guarded() as (lose, _):
             try:
                 await work()
-            except (OSError, ExceptionGroup):
+            except OSError, ExceptionGroup:
                 await omit_uncancel()
                 lose()
                 await asyncio.sleep(WAIT_TIMEOUT)

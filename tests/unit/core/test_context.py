@@ -1,7 +1,5 @@
 """Tests for NodeContext, the state shared by the components of a server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests for lease grants: a voter votes for no other candidate until its grant expires, even after a restart."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 

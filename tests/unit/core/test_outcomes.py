@@ -1,7 +1,5 @@
 """The digests of command outcomes, and the verdicts on digests that differ."""
 
-from __future__ import annotations
-
 import random
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Tests for lease reads. Every check on the caller's thread, and every way to lose the lease, has a case."""
 
-from __future__ import annotations
-
 import io
 import itertools
 from math import inf

@@ -1,7 +1,5 @@
 """What a first doubt, verdict or pass over a state leaves behind does not decide the second one."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 

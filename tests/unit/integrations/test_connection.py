@@ -1,7 +1,5 @@
 """Tests for the connection settings that all adapters share."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import ConfigError

@@ -1,7 +1,5 @@
 """Tests that an open log store detects when its files are deleted, moved or replaced."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Sector-level tests of the journal under power loss and corruption."""
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

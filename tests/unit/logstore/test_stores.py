@@ -1,7 +1,5 @@
 """Tests that the built-in log stores conform to the contract and that LogCache never gets ahead of its store."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

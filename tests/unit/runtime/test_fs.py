@@ -1,7 +1,5 @@
 """Tests for durable file writes, network file system detection and disk error messages."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

@@ -1,7 +1,5 @@
 """Tests that a server fails immediately, instead of hanging, in an unsupported process environment."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

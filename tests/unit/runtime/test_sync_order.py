@@ -1,7 +1,5 @@
 """Real files are synced before a name publishes them, also in the attempt that follows a failed sync."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os
@@ -121,7 +119,7 @@ def test_procedure_is_durable_once_it_returns_whichever_sync_has_failed(procedur
             syncs.fails_at = syncs.calls + step
             try:
                 published = procedure(root, b"2")
-            except (OSError, RaftError):
+            except OSError, RaftError:
                 published = procedure(root, b"2")
 
         assert syncs.early == []

@@ -1,7 +1,5 @@
 """Tests for the wakeup chain, which wakes a few threads at a time to avoid a thundering herd and loses none."""
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests for translating library calls in advice into CLI commands."""
 
-from __future__ import annotations
-
 import ast
 import re
 import socket

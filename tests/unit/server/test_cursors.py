@@ -1,7 +1,5 @@
 """Tests for watch cursors, including compatibility with servers and clients of other versions."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.client.recipes.watch import checked_cursor

@@ -1,7 +1,5 @@
 """Tests for single-file backups: round trips, corruption and atomic replacement."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import io

@@ -1,7 +1,5 @@
 """A snapshot store declares whether it is local."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft.snapshots import DiscardSnapshotStore, FileSnapshotStore, InmemSnapshotStore

@@ -1,7 +1,5 @@
 """A start that tries several unusable snapshots remembers each of them, whatever their order."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import FSMFailedError

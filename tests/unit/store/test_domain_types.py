@@ -1,7 +1,5 @@
 """Domain types, the command context and exceptions of ``Replicated``."""
 
-from __future__ import annotations
-
 import errno
 import pickle
 from collections import defaultdict

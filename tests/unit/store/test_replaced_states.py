@@ -1,7 +1,5 @@
 """A restart after each way of replacing a state, with every kind of state present."""
 
-from __future__ import annotations
-
 import io
 import sqlite3
 from contextlib import closing

@@ -3,8 +3,6 @@
 Set ``SQLITE_SEEDS=500`` for a longer run.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """Nothing in ``configure`` writes to an existing database, and a harmless one keeps working."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from contextlib import closing

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608  (the commands are SQL text)
 
-from __future__ import annotations
-
 import io
 import sqlite3
 from contextlib import closing

@@ -5,8 +5,6 @@ Set ``SQLITE_SEEDS=500`` for a longer run.
 
 # ruff: noqa: S608  (the commands are SQL text)
 
-from __future__ import annotations
-
 import io
 import json
 import os

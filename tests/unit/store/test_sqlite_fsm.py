@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608  (the commands are SQL text)
 
-from __future__ import annotations
-
 import gc
 import io
 import logging

@@ -1,7 +1,5 @@
 """A migration checks the foreign keys that it can have broken, and reads no other table."""
 
-from __future__ import annotations
-
 import os
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """A parameter that cannot be bound raises its own error, whatever ``sqlite3`` has in its cache of statements."""
 
-from __future__ import annotations
-
 import os
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """The shortcuts for large states produce the same bytes as the general encoding."""
 
-from __future__ import annotations
-
 import io
 import sys
 from dataclasses import dataclass, field

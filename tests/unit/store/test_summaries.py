@@ -1,7 +1,5 @@
 """The summaries from which locks and queues are listed."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Readers copy the plain state machines of the examples and the manual, so each passes ``check_fsm`` in silence."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """``check_fsm`` fails for an attribute that a restore does not reproduce, and for nothing else."""
 
-from __future__ import annotations
-
 import heapq
 import io
 import itertools

@@ -10,8 +10,6 @@ Inputs are mutations of recorded Go messages and of pyraft messages, well-formed
 and random bytes.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import random

@@ -1,7 +1,5 @@
 """Tests that both wire formats carry a follower's request for prompt commit notification."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

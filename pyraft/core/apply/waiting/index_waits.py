@@ -1,7 +1,5 @@
 """Waiting for an index to be applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ....runtime.threads import Runtime

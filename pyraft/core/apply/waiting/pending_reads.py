@@ -1,7 +1,5 @@
 """The confirmed reads that wait for the state machine to reach their index."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from ....futures import RaftFuture

@@ -1,7 +1,5 @@
 """The reads that the FSM thread repeats after the state has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The routes for queues, their dead letters, and the list of locks. Taking an item requires a session."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterator
 from itertools import islice

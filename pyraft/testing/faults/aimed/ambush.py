@@ -5,8 +5,6 @@ message is sent, received, stored or answered. Each seed uses only a few kinds o
 tries many combinations of those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from functools import partial
 from math import inf

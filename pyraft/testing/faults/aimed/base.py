@@ -1,7 +1,5 @@
 """The course of an aimed fault: an idle cluster is disturbed, healed, and left to recover."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from math import inf
 from random import Random

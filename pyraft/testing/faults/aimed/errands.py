@@ -1,7 +1,5 @@
 """Single requests to an idle cluster, which must succeed before any timer can make up for a lost wake-up."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any

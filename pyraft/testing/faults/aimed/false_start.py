@@ -1,7 +1,5 @@
 """A start during which the server cannot use its snapshots. It must refuse to run, or have lost nothing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ...cluster import SimCluster, SimServer

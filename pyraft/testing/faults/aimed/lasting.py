@@ -1,7 +1,5 @@
 """A fault that lasts while commands are submitted. Only outcomes are checked: progress, and who leads."""
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

@@ -1,7 +1,5 @@
 """Forwarded commands that arrive much faster than the state machines can apply them."""
 
-from __future__ import annotations
-
 from ....errors import OutcomeUnknownError
 from ...cluster import SimServer
 from ...sim.violation import Violation

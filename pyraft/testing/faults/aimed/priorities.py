@@ -1,7 +1,5 @@
 """Leader priorities in a healthy cluster: where leadership moves, when, and how often."""
 
-from __future__ import annotations
-
 from ...cluster import SimServer
 from ...sim.violation import Violation
 from ..targeted import _others

@@ -1,7 +1,5 @@
 """Campaigns, transfers, changed timeouts, restarts and late messages, all while the leader relies on leases."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from math import inf

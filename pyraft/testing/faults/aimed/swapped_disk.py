@@ -1,7 +1,5 @@
 """A voter that starts on an empty directory, and may later return to the one that it had."""
 
-from __future__ import annotations
-
 from ...cluster import SimServer
 from ..targeted import _others, leads
 from .base import AimedFault

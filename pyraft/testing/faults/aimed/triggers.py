@@ -1,7 +1,5 @@
 """The events that trigger a fault, and the loss or delay of messages by their kind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import NamedTuple

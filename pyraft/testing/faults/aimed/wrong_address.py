@@ -1,7 +1,5 @@
 """A member's address that leads to the sender or to another member, as a reused IP address does."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ....messages import AnyRequest, AskRequest, StandingRequest

@@ -9,8 +9,6 @@ into episodes. ``empty_disk`` and ``overtaking`` hold one longer script each. Th
 ``pyraft.testing.liveness.episode``.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 An ``Action`` does not wait for the response. It returns the server that the request affects most.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING

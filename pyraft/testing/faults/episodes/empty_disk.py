@@ -1,7 +1,5 @@
 """The episode in which leadership changes while a voter is recovering from the loss of its disk."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING

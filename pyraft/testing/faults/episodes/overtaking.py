@@ -1,7 +1,5 @@
 """The episode in which newer snapshots overtake older ones on a slow server."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

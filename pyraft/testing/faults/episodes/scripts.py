@@ -5,8 +5,6 @@ under load; or some servers are unavailable while the rest continue. Scripts do 
 because ``Episodes`` heals the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

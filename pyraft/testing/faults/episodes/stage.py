@@ -1,7 +1,5 @@
 """The disruptions that an episode can apply to a cluster and later undo."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from functools import partial

@@ -3,8 +3,6 @@
 The names start with "attempts-". Only the service workload executes this code.
 """
 
-from __future__ import annotations
-
 from ..mutant import Edit, Mutant
 
 MUTANTS = [

@@ -3,8 +3,6 @@
 The names start with "restored-". Only the service workload executes the code in ``store/``.
 """
 
-from __future__ import annotations
-
 from ..mutant import Mutant
 
 MUTANTS = [

@@ -1,7 +1,5 @@
 """Direct read index rounds: what confirms a read, and when it falls back to the regular rounds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

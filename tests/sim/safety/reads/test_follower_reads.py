@@ -1,7 +1,5 @@
 """Reads at a follower: when its request confirms the leader, and when the response commits its entries."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -1,7 +1,5 @@
 """Tests for the rules and the encodings of the generations of data directories."""
 
-from __future__ import annotations
-
 import pytest
 
 from pyraft import Configuration

@@ -1,7 +1,5 @@
 """The planner of ``Raft.change_members``, checked against a model of the cluster for all small cases."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

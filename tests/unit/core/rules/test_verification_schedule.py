@@ -1,7 +1,5 @@
 """Tests of the rules for when a server starts a verification."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

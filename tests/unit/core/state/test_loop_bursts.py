@@ -1,7 +1,5 @@
 """Tests for the wait for an event loop's commands, with real loops and a manual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref
