@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Literal
 
+lazy import msgpack
+
 from ._addresses import display_name
 from .errors import ConfigError, CorruptStoreError
 
@@ -186,7 +188,6 @@ def check_sendable(name: str, text: str) -> None:
 
 def encode_configuration(configuration: Configuration) -> bytes:
     """Encode ``configuration`` exactly as hashicorp/raft does."""
-    import msgpack  # imported lazily to keep `import pyraft` fast
 
     packed: bytes = msgpack.packb(
         {
@@ -206,7 +207,6 @@ def decode_configuration(data: bytes) -> Configuration:
     Raises:
         CorruptStoreError: If ``data`` is not a valid configuration.
     """
-    import msgpack
 
     _check_length(data)
     try:
@@ -219,7 +219,6 @@ def decode_configuration(data: bytes) -> Configuration:
 
 def encode_peers(configuration: Configuration) -> bytes:
     """Encode the voters' addresses in the legacy peer list format of hashicorp/raft snapshots."""
-    import msgpack
 
     packed: bytes = msgpack.packb([s.address.encode() for s in configuration.voters], use_bin_type=False)
     return packed
@@ -231,7 +230,6 @@ def decode_peers(data: bytes) -> Configuration:
     Raises:
         CorruptStoreError: If ``data`` is not a list of addresses.
     """
-    import msgpack
 
     _check_length(data)
     try:

@@ -11,6 +11,7 @@ from ..core.node import Node
 from ..errors import ConfigError, FSMFailedError
 from ..fsm import FSM, NEEDS_SESSIONS, is_sessions, lacks_sessions
 from ..log import COMMAND, Log
+lazy from ..store.extensions import Do, End, Open, read_extension
 
 _MARK = b"pyraft"  # As in ``store.extensions``, which most applications never have to import.
 
@@ -39,7 +40,6 @@ class SessionGuard:
             or not lacks_sessions(capabilities.fsm)
         ):
             return
-        from ..store.extensions import Do, End, Open, read_extension
 
         with suppress(ConfigError):  # The extensions are the application's own.
             extension = read_extension(log)

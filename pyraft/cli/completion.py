@@ -5,6 +5,7 @@ from argparse import Namespace
 
 from .exit_codes import SUCCESS
 from .output import print_out
+lazy from .main import make_parser
 
 _BASH = """\
 # eval "$(pyraft completion {shell})"
@@ -26,7 +27,6 @@ complete -o default -F _pyraft pyraft"""
 
 def completion(options: Namespace) -> int:
     """Print the completion script."""
-    from .main import make_parser
 
     words = dict(_completions("", make_parser()))
     cases = "\n".join(f'        "{path}") words="{" ".join(choices)}" ;;' for path, choices in words.items())

@@ -10,6 +10,8 @@ from ..config import MAX_MESSAGE_BYTES
 from .cluster import ClusterClient, checked_text, key_target
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import confirm, print_bytes, print_json, print_out, print_streaming, print_table, printable
+lazy from .data.export import read_entries
+lazy from .session import apply_write, decode_number
 
 _MAX_VALUE_CHARACTERS = 60
 
@@ -29,7 +31,6 @@ def get(options: Namespace) -> int:
 def put(options: Namespace) -> int:
     # Import late: only writes need msgpack and the store.
     from ..store import commands
-    from .session import apply_write
 
     value = read_value(options.value, "VALUE")
     client, key, ttl = ClusterClient(options), _checked_key(options), options.ttl
@@ -63,7 +64,6 @@ def read_value(text: str, argument: str) -> bytes:
 
 def delete(options: Namespace) -> int:
     from ..store import commands
-    from .session import apply_write
 
     if options.prefix:
         return _delete_prefix(options)
@@ -83,7 +83,6 @@ def delete(options: Namespace) -> int:
 
 def _delete_prefix(options: Namespace) -> int:
     from ..store import commands
-    from .session import apply_write
 
     client, prefix = ClusterClient(options), checked_text("the prefix", options.key)
     if options.expect is not None:
@@ -110,7 +109,6 @@ def _decode_deleted(response: HttpResponse) -> int | None:
 
 def add(options: Namespace) -> int:
     from ..store import commands
-    from .session import apply_write, decode_number
 
     client, key, ttl = ClusterClient(options), _checked_key(options), options.ttl
     number = apply_write(
@@ -132,8 +130,6 @@ def list_keys(options: Namespace) -> int:
     page = ClusterClient(options).get_json(f"/v1/keys?{query}")
     entries = page["keys"]
     if "after" in page:  # A second page would show a later state.
-        from .data.export import read_entries
-
         entries = read_entries(options)
     if options.json:
         for entry in entries:

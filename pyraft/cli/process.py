@@ -7,12 +7,10 @@ import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
-from typing import TYPE_CHECKING
 
 from ..runtime.process import IS_UNIX
-
-if TYPE_CHECKING:
-    from .lock_exec import Witness
+lazy from . import lock_exec
+lazy from .lock_exec import Witness
 
 STARTUP_LINE = "{id} serves clients at {clients}"
 """The start of the line that ``pyraft serve`` prints once it listens. ``pyraft dev`` and scripts wait for it."""
@@ -37,8 +35,6 @@ class CtrlC:
         self.interrupt: BaseException | None = None
         self._witness: Witness | None = None
         if is_enabled and IS_UNIX and _has_terminal():
-            from . import lock_exec  # It needs Unix.
-
             # A signal handler in Python cannot tell whether the terminal sent the signal.
             self._witness = lock_exec.Witness(os.getpgrp())
 

@@ -11,11 +11,11 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from weakref import ref
+lazy from multiprocessing.util import Finalize
 
-if TYPE_CHECKING:
-    from ..runtime import Runtime
+lazy from ..runtime import Runtime
 
 Wait = Callable[[], str]
 """A function that waits for a flush or a session close. It returns a warning, or an empty string on success."""
@@ -54,8 +54,6 @@ def _install_hooks(pid: int) -> None:
     atexit.register(_ExitHook().run)
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is not None and multiprocessing.parent_process() is not None:
-        from multiprocessing.util import Finalize
-
         # A forked worker exits without running atexit handlers. Its other threads may still be running at
         # this point, so their locks must not be released.
         Finalize(None, _flush, exitpriority=0)

@@ -8,15 +8,14 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from opentelemetry import trace
+lazy from opentelemetry.trace import Span, SpanContext, Tracer
 
 from ..runtime.logs import GuardedLogger
-
-if TYPE_CHECKING:
-    from opentelemetry.trace import Span, SpanContext, Tracer
-
-    from .http.transport import Endpoint, HttpResponse
-    from .outbox import Command
+lazy from .http.transport import Endpoint, HttpResponse
+lazy from .outbox import Command
 
 _log = GuardedLogger(__name__)
 
@@ -80,7 +79,6 @@ class ClientTracing:
 
     def current_span(self) -> SpanContext | None:
         """Return the calling code's span context, or None if it is not sampled."""
-        from opentelemetry import trace
 
         context = trace.get_current_span().get_span_context()
         return context if context.is_valid and context.trace_flags.sampled else None
@@ -92,7 +90,6 @@ class ClientTracing:
 
         The span has the attributes that OpenTelemetry's semantic conventions define for HTTP clients.
         """
-        from opentelemetry import trace
 
         spans = [command.span for command in batch if command.span is not None]
         if not spans:

@@ -3,13 +3,11 @@
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from ..errors import NotAppliedError
-
-if TYPE_CHECKING:
-    from ..runtime import Runtime
-    from .futures import ClientFuture, SerialWorker, Timer, Timers
+lazy from ..runtime import Runtime
+lazy from .futures import ClientFuture, SerialWorker, Timer, Timers
 
 _MAX_WAITING = 100_000
 

@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
+lazy import random
 
 from .._addresses import display_name
 from ..config import Config
@@ -40,12 +41,8 @@ from .state.loop_bursts import LoopBursts
 from .state.node_state import NodeState, RaftState
 from .state.problems import Problems
 from .state.proposals import ProposalQueue
-
-if TYPE_CHECKING:
-    import random
-
-    from .snapshot.checkpointer import Checkpointer
-    from .snapshot.snapshotter import Snapshotter
+lazy from .snapshot.checkpointer import Checkpointer
+lazy from .snapshot.snapshotter import Snapshotter
 
 _COMMON_EVENTS = frozenset(
     {type(None), ConfigReloaded, SnapshotTaken, CompactionPending, DisputesChanged, RefusalChanged}

@@ -10,7 +10,6 @@ divergence_monitor.py.
 import os
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ..errors import CorruptStoreError, NodeFailedError, StorageError
 from ..logstore.base import LogStore, StableStore
@@ -18,9 +17,7 @@ from ..runtime.fs import is_io_error
 from ..runtime.overrides import overrides
 from ..runtime.threads import Inbox, Runtime
 from .services import NodeServices
-
-if TYPE_CHECKING:
-    from .services import NodeLogger
+lazy from .services import NodeLogger
 
 _LOW_SPACE_DIVISOR = 20  # A disk is nearly full when less than 1/20 of it is free.
 _LOW_BYTES = 1024**3  # On large disks, the threshold is capped at this size.

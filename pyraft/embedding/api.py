@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal, cast
 from weakref import finalize
 
 from .._addresses import check_member_port, split_address
@@ -33,15 +33,16 @@ from .protocol import (
     Request,
     real_paths,
 )
-
-if TYPE_CHECKING:
-    from ..client.context import ClientRuntime
-    from ..fsm import FSM
-    from ..logstore.base import LogStore, StableStore
-    from ..server import AccessList
-    from ..snapshots.base import SnapshotStore
-    from ..transport.base import Transport
-    from ..transport.tls import Tls
+lazy from ..client.context import ClientRuntime
+lazy from ..fsm import FSM
+lazy from ..logstore.base import LogStore, StableStore
+lazy from ..server import AccessList
+lazy from ..server.client_port import checked_client_port
+lazy from ..server.http.auth import checked_hosts
+lazy from ..server.http.token_file import LEVELS
+lazy from ..snapshots.base import SnapshotStore
+lazy from ..transport.base import Transport
+lazy from ..transport.tls import Tls, checked_tls, secrets_of
 
 own_directory: str | None = None
 """In a member's process, its directory. The module of its state machine may call ``embed`` when imported."""
@@ -236,7 +237,6 @@ def _encode_tls(argument: object) -> Message | Literal[False] | None:
     """Return the secret, or the arguments of ``Tls.from_files``, which follows a rotation, or those of ``Tls``."""
     if argument is None:
         return None
-    from ..transport.tls import checked_tls, secrets_of
 
     tls = checked_tls(argument)
     if tls is None:
@@ -260,9 +260,6 @@ def _encode_client_port(
     hosts: Iterable[str],
 ) -> Message:
     """Return the arguments of ``Server`` for a client port. A mistake must fail before a running member stops."""
-    from ..server.client_port import checked_client_port
-    from ..server.http.auth import checked_hosts
-    from ..server.http.token_file import LEVELS
 
     with suppress(TransportError):  # A running member needs no DNS, and a new one repeats the check.
         split_address(checked_client_port(clients, tls, rights, insecure).address, "clients")

@@ -7,15 +7,13 @@ import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import ssl
 
 from ..client import Client
 from ..client.http.endpoints import check_plain_token, needs_tls
 from ..errors import ConfigError
 from ..transport.tls import Tls
-
-if TYPE_CHECKING:
-    import ssl
 
 __all__ = ["CONNECTION_OPTIONS", "Connection", "check_options", "parse_seconds"]
 

@@ -1,12 +1,10 @@
 """Blocking waits for adapters whose host interface is synchronous."""
 
 from concurrent.futures import wait
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TypeVar, cast
 
 from ..futures import RaftFuture
-
-if TYPE_CHECKING:
-    from ..client.recipes.grants import AcquireFuture, Hold
+lazy from ..client.recipes.grants import AcquireFuture, Hold
 
 T = TypeVar("T")
 

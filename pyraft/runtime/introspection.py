@@ -8,6 +8,8 @@ from dis import Instruction, get_instructions
 from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, get_type_hints
+lazy from annotationlib import Format, get_annotations
+lazy from types import LazyImportType
 
 _DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
 """Code that uses one of these names can assign attributes whose names do not appear in it."""
@@ -29,8 +31,6 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
     Since Python 3.14, annotations are evaluated lazily, so they may use names that are not defined at run time.
     """
     if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
         return inspect.signature(function, annotation_format=Format.STRING)
     return inspect.signature(function)
 
@@ -38,8 +38,6 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
 def annotations_of(kind: type) -> dict[str, Any]:
     """Return the annotations in the body of a class, without evaluating them."""
     if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
         return get_annotations(kind, format=Format.STRING)
     return inspect.get_annotations(kind)
 
@@ -72,8 +70,6 @@ def look_up(scope: Mapping[str, Any], name: str) -> Any:
     """
     value = scope.get(name)
     if sys.version_info >= (3, 15):
-        from types import LazyImportType
-
         try:
             if type(value) is LazyImportType:
                 return value.resolve()

@@ -6,6 +6,7 @@ import socket
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+lazy from tempfile import TemporaryDirectory
 
 _MAX_PATH_BYTES = 103
 """The longest path that fits into ``sockaddr_un`` on both Linux and macOS."""
@@ -64,8 +65,6 @@ def _short_path(path: str) -> Iterator[str]:
         finally:
             os.close(descriptor)
     else:
-        from tempfile import TemporaryDirectory
-
         with TemporaryDirectory(prefix="pyraft-") as temporary:
             os.symlink(directory, f"{temporary}/d")
             yield f"{temporary}/d/{name}"

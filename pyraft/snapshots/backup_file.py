@@ -15,10 +15,11 @@ import glob  # noqa: F401  (otherwise pathlib imports it on a background thread,
 import io
 import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Buffer, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeAlias, cast
+from typing import Any, BinaryIO, TypeAlias, cast
+lazy from tempfile import NamedTemporaryFile
 
 from fastcrc.crc64 import xz as crc64
 
@@ -27,9 +28,6 @@ from ..errors import ConfigError, RaftError, SnapshotFailedError
 from ..runtime.fs import sync_directory, sync_file
 from ..runtime.process import IS_UNIX
 from .base import SnapshotMeta
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
 
 MAGIC = b"pyraft backup "
 VERSION = 1
@@ -170,7 +168,6 @@ def save_backup(
             After a disk error, the message says whether the previous file is still in place.
         ConfigError: ``path`` exists and is neither empty nor a backup.
     """
-    from tempfile import NamedTemporaryFile
 
     _check_replaceable(path)
     target = Path(os.path.realpath(path))
@@ -254,7 +251,7 @@ class _StateReader(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         view = memoryview(buffer).cast("B")
         if not len(view):
             return 0

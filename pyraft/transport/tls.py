@@ -19,6 +19,8 @@ from typing import Literal, NamedTuple
 
 from ..errors import ConfigError
 from ..runtime.threads import Runtime
+lazy from ..runtime.text_files import decode_text
+lazy from ._secret import issue, parse_secrets
 
 _CERTIFICATE = re.compile(rb"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----.*?-----END \1-----", re.DOTALL)
 _ENCRYPTED = re.compile(rb"-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: *4, *ENCRYPTED")
@@ -88,7 +90,6 @@ class Tls:
         Raises:
             ConfigError: The secret is anything else, such as a path or a placeholder, or a host is not a string.
         """
-        from ._secret import issue, parse_secrets  # cryptography is slow to import.
 
         secrets = parse_secrets(secret)
         names = (hosts,) if isinstance(hosts, str) else (*hosts,)
@@ -134,7 +135,6 @@ class Tls:
 
     def _naming(self, hosts: Iterable[str]) -> Tls:
         """Return settings from the same secrets, with a new certificate that also names ``hosts``."""
-        from ._secret import issue
 
         names = (*self._hosts, *hosts)
         certificate, private_key, _ = issue(self._secrets, MEMBER_NAME, names)
@@ -188,7 +188,6 @@ def load_secret(file: str | os.PathLike[str]) -> Tls:
     Raises:
         ConfigError: The file cannot be read, or contains anything but secrets.
     """
-    from ..runtime.text_files import decode_text
 
     if re.search("[0-9a-fA-F]{64}", os.path.basename(file)) and not os.path.exists(file):
         raise ConfigError("tls: expected the path of the secret's file, but got what looks like the secret")
@@ -226,8 +225,6 @@ def read_pem(file: Path | None) -> bytes:
     if not content:  # A file that is being rewritten must not be mistaken for "no certificate".
         raise ConfigError(f"tls: {file} is not PEM: the file is empty")
     if b"-----BEGIN" not in content:
-        from ..runtime.text_files import decode_text
-
         decode_text(content, str(file))  # Another encoding is the likely cause, and has its own message.
         raise ConfigError(f"tls: {file} is not PEM: it has no '-----BEGIN ...' line")
     return _without_margins(content)

@@ -14,8 +14,9 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import ref
+lazy from concurrent.futures import Future
 
 from ...errors import LockLostError, NotAppliedError, OutcomeUnknownError, RaftError, SessionEndedError
 from ...futures import NOT_THE_RESULT, RaftFuture
@@ -24,11 +25,7 @@ from ...store import commands
 from ..futures import ClientFuture, run_safely
 from ..http.events import EventStream
 from ..outbox import Command, DoneCallback
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-    from ..context import ClientContext
+lazy from ..context import ClientContext
 
 _MIN_ACQUIRE_TIMEOUT = 2.0
 """The minimum timeout for the response to an acquire command, however briefly the caller wants to wait."""

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ...errors import (
     ConfigError,
@@ -18,11 +18,9 @@ from ...runtime.process import is_before_uwsgi_fork
 from ...store import commands
 from ...store.changes import Changes, Entry
 from .watch import ChangeStream
-
-if TYPE_CHECKING:
-    from ...futures import RaftFuture
-    from ..context import ClientContext
-    from ..outbox import DoneCallback
+lazy from ...futures import RaftFuture
+lazy from ..context import ClientContext
+lazy from ..outbox import DoneCallback
 
 T = TypeVar("T", int, bool)
 

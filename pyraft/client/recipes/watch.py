@@ -3,18 +3,16 @@
 from abc import abstractmethod
 from base64 import b64decode
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 from ...errors import ConfigError, ForkedProcessError, RaftError
 from ...store.changes import Changes, Entry
 from ..futures import ClientFuture
 from ..http.events import EventStream
-
-if TYPE_CHECKING:
-    from ...runtime import Runtime
-    from ..http.endpoints import EndpointPool
-    from ..http.transport import HttpTransport
+lazy from ...runtime import Runtime
+lazy from ..http.endpoints import EndpointPool
+lazy from ..http.transport import HttpTransport
 
 
 class Watch:

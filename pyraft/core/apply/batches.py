@@ -5,7 +5,7 @@ their locals. Each method therefore clears its locals before it returns.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...fsm import BatchingFSM, Capabilities
 from ...log import COMMAND, Log, LogType
@@ -19,9 +19,7 @@ from .errors import UnreadErrors
 from .outcomes import exception_outcome
 from .pace import Pace
 from .thread_status import ThreadStatus
-
-if TYPE_CHECKING:
-    from .events import Futures
+lazy from .events import Futures
 
 
 class BatchApplier:

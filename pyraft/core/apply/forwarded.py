@@ -10,7 +10,7 @@ commands is kept, so the FSM never waits for the network and the entries need no
 
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from ...errors import OutcomeUnknownError, ResultUnavailableError
 from ...futures import IndexFuture, RaftFuture
@@ -18,9 +18,7 @@ from ...log import COMMAND, Log
 from ...runtime.threads import Runtime
 from ..rules.election import LogPosition
 from .errors import UnreadErrors
-
-if TYPE_CHECKING:
-    from .events import Futures
+lazy from .events import Futures
 
 _MAX_EARLY_OUTCOMES = 100_000
 """Bounds the memory of a server that receives entries but no responses, while others submit equal commands."""

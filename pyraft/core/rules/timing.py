@@ -1,14 +1,10 @@
 """Rules for timeouts and backoff. Callers pass in the times and the random number generator."""
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+lazy import random
 
 from .election import majority
-
-if TYPE_CHECKING:
-    import random
-
-    from ...config import Config
+lazy from ...config import Config
 
 MIN_BACKOFF = 0.01
 """The delay in seconds before the first retry of a failed request."""

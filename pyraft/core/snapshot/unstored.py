@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from io import BytesIO
 from typing import BinaryIO, cast
+lazy from tempfile import TemporaryFile
 
 from ...errors import SnapshotFailedError, StoreFullError
 from ...fsm import FSMSnapshot
@@ -33,7 +34,6 @@ def copy_unstored(
     Raises:
         SnapshotFailedError: If the state machine or the temporary directory failed.
     """
-    from tempfile import TemporaryFile  # imported lazily to keep `import pyraft` fast
 
     file: BinaryIO = BytesIO()
     try:

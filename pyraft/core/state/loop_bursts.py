@@ -9,14 +9,11 @@ thread may use these classes without a lock: a race can only end a wait early, o
 
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING
 from weakref import ref
+lazy from asyncio import AbstractEventLoop
 
 from ...config import Config
 from ...runtime.threads import Runtime, ThreadRuntime, running_loop
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
 
 _MAX_WAIT = 0.02
 """The seconds after the first command of a burst for which a batch may wait."""

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fastcrc.crc64 import xz as crc64
+lazy import msgpack
 
 from ...configuration import Configuration, Server, Suffrage
 from ...errors import REJOIN, CorruptStoreError
@@ -145,7 +146,6 @@ def _configuration(fields: Any) -> Configuration:
 
 
 def _encode_peers(configuration: Configuration) -> bytes:
-    import msgpack  # Imported here to keep `import pyraft` fast.
 
     addresses = [server.address.encode() for server in configuration.voters]
     packed: bytes = msgpack.packb(addresses or None, use_bin_type=False)
@@ -167,7 +167,6 @@ def _check_peers(data: bytes, configuration: Configuration) -> None:
 
 
 def _decode_peers(data: bytes) -> Configuration:
-    import msgpack
 
     try:
         addresses: Any = msgpack.unpackb(data, raw=True)

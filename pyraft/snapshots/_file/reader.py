@@ -8,17 +8,14 @@ time.
 import io
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 from fastcrc.crc64 import xz as crc64
 
 from ...errors import CorruptStoreError
 from ...runtime.fs import disk_errors
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
 
 PIECE_BYTES = 512 * 1024
 """The chunk size for reading, verifying and writing."""
@@ -107,7 +104,7 @@ class _CheckedFile(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         view = memoryview(buffer).cast("B")
         chunk = self._next(len(view))
         view[: len(chunk)] = chunk

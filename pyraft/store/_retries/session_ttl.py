@@ -5,10 +5,7 @@ Released logs and snapshots contain this format. Do not extend it: new data gets
 
 import struct
 from math import inf, nextafter
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import random
+lazy import random
 
 _CLOSED_BITS = 0xFFFFF
 """The low bits of the TTL of a session that a restore has closed beside a store. They add less than 1e-9 of it."""

@@ -5,7 +5,6 @@ windows.
 """
 
 import random
-from typing import TYPE_CHECKING
 
 from ...messages import AnyRequest, TimeoutNowRequest
 from ..checkers.futures import ApiCallKind
@@ -17,10 +16,7 @@ from .membership import Reads
 from .network import links_between
 from .replication import LateEntries
 from .targeted import FaultScript, TargetedFault, _others, _term, _wait_for_leader
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-
+lazy from ..cluster import SimCluster, SimServer
 
 _TRANSFER_TIMEOUT = 4.0  # virtual seconds
 

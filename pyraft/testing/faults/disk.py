@@ -2,7 +2,7 @@
 
 import random
 from io import BytesIO
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from ...errors import RaftError
 from ...snapshots.backup_file import check_backup
@@ -11,10 +11,8 @@ from ..cluster import SimServer
 from ..sim.disk import DiskImage, Sync
 from .base import Fault, any_server
 from .process import CrashAll
-
-if TYPE_CHECKING:
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
+lazy from ...raft import Raft
+lazy from ..cluster import SimCluster
 
 
 class SlowDisk(Fault):

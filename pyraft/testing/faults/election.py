@@ -2,7 +2,7 @@
 
 import random
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...core.state.node_state import RaftState
 from ..checkers.futures import ApiCallKind
@@ -18,10 +18,8 @@ from .targeted import (
     _wait_for_leader,
     leads,
 )
-
-if TYPE_CHECKING:
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
+lazy from ...raft import Raft
+lazy from ..cluster import SimCluster, SimServer
 
 _RESPONSE_TIMEOUT = 4.0  # virtual seconds that a reader waits for a response
 _ELECTION_SECONDS = 6.0  # virtual seconds; several of the longest election timeouts

@@ -2,7 +2,6 @@
 
 import random
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ...configuration import Configuration, Server, encode_configuration
 from ...core.rules.election import HardState
@@ -15,9 +14,7 @@ from ..checkers.futures import ApiCallKind
 from ..harness.calls import call_api
 from .base import Fault
 from .membership import _any_target
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
+lazy from ..cluster import SimCluster, SimServer
 
 _MIN_ENTRIES = 4
 _STRAY_TIMEOUT = 0.1  # virtual seconds

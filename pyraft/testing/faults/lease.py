@@ -12,7 +12,6 @@ import random
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING
 
 from ...core.state.node_state import RaftState
 from ...errors import RaftError
@@ -23,10 +22,8 @@ from .membership import _campaign
 from .network import links_between
 from .process import MAX_DRIFT
 from .targeted import FaultScript, TargetedFault, _others, _term, _wait_for_leader, leads
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from ..sim.tasks import SimTask
+lazy from ..cluster import SimCluster, SimServer
+lazy from ..sim.tasks import SimTask
 
 _RESPONSE_TIMEOUT = 4.0  # virtual seconds
 

@@ -10,7 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...configuration import Configuration, Suffrage
 from ...errors import NotLeaderError, RaftShutdownError, TransportError, VerificationFailedError
@@ -23,10 +23,8 @@ from .base import Fault
 from .replication import ThawAtCommit
 from .targeted import FaultScript, _others, _wait_for_leader, leads
 from .threads import CutWithChange
-
-if TYPE_CHECKING:
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
+lazy from ...raft import Raft
+lazy from ..cluster import SimCluster, SimServer
 
 _MAX_EXTRA_SERVERS = 3  # maximum number of servers that Churn adds
 _RESPONSE_TIMEOUT = 4.0  # virtual seconds that an operator waits for a response

@@ -3,12 +3,9 @@
 import random
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from .base import Fault, _RunFlag, any_server
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
+lazy from ..cluster import SimCluster, SimServer
 
 
 def links_between(

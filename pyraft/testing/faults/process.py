@@ -5,14 +5,10 @@ import random
 import zlib
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING
 
 from ..sim_kv import CommandRefused
 from .base import Fault, _RunFlag, any_server
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-
+lazy from ..cluster import SimCluster, SimServer
 
 # Processes and machines
 

@@ -8,7 +8,7 @@ usual.
 import random
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...configuration import Configuration
 from ...errors import RaftError
@@ -23,9 +23,7 @@ from ..sim.runtime import SimRuntime
 from ..sim.stores import SimSnapshotStore, SimStore
 from ..sim.tasks import TaskGroup
 from .base import Fault
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
+lazy from ..cluster import SimCluster, SimServer
 
 _RESPONSE_TIMEOUT = 3.0  # virtual seconds that the operator waits for each server to be added
 _MAX_ATTEMPTS = 4

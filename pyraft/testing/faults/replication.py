@@ -7,7 +7,7 @@ millisecond. The thread can inspect all internal state, including roles, disks a
 import random
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...messages import AnyRequest, AnyResponse, AppendEntriesRequest
 from .base import any_server
@@ -28,11 +28,9 @@ from .targeted import (
     _wait_for_leader,
     leads,
 )
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from ..sim.scheduler import Scheduler
-    from ..sim.tasks import SimTask
+lazy from ..cluster import SimCluster, SimServer
+lazy from ..sim.scheduler import Scheduler
+lazy from ..sim.tasks import SimTask
 
 
 class CrashWithUncommitted(TargetedFault):

@@ -8,7 +8,6 @@ import json
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ...configuration import Configuration
 from ...errors import NotAppliedError, SnapshotFailedError, StoreFullError, TransportError
@@ -20,10 +19,8 @@ from ..checkers.linearizability import Restored
 from ..harness.calls import ApiCallResult, call_api
 from ..sim_kv import KvFsm, kv_inside
 from .membership import RequestFault, _any_target
-
-if TYPE_CHECKING:
-    from ...raft import Raft
-    from ..cluster import SimCluster, SimServer
+lazy from ...raft import Raft
+lazy from ..cluster import SimCluster, SimServer
 
 _RESPONSE_TIMEOUT = 6.0  # virtual seconds that an operator waits for a response
 _NOT_APPLIED_ERRORS = (NotAppliedError, SnapshotFailedError, StoreFullError, TransportError)

@@ -1,7 +1,6 @@
 """Targeted faults that send the leader's snapshot to a follower whose log overlaps it."""
 
 import random
-from typing import TYPE_CHECKING
 
 from ..harness.calls import spawn_sender
 from .membership import _promote_nonvoters
@@ -17,9 +16,7 @@ from .targeted import (
     leads,
 )
 from .threads import CutWithChange
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
+lazy from ..cluster import SimCluster, SimServer
 
 
 class NeedlessSnapshot(TargetedFault):

@@ -8,18 +8,15 @@ import random
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from ...core.state.node_state import RaftState
 from ...errors import CorruptStoreError, LogNotFoundError
 from ..sim.violation import Violation
 from .base import Fault
 from .network import links_between
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from ..sim.tasks import SimTask
-
+lazy from ..cluster import SimCluster, SimServer
+lazy from ..sim.tasks import SimTask
 
 T = TypeVar("T")
 

@@ -6,7 +6,6 @@ The module also has faults that time a shutdown or a partition to interrupt work
 import random
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ...errors import RaftError
 from .replication import OldSessionReplies
@@ -21,10 +20,8 @@ from .targeted import (
     _wait_for_leader,
     leads,
 )
-
-if TYPE_CHECKING:
-    from ..cluster import SimCluster, SimServer
-    from ..sim.tasks import SimTask
+lazy from ..cluster import SimCluster, SimServer
+lazy from ..sim.tasks import SimTask
 
 
 class OldStreamReplies(OldSessionReplies):

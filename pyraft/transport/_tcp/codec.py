@@ -16,7 +16,7 @@ application RPC behind ``Raft.ask``. Any request may end with the keys ``Cluster
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import RaftError, TransportError
 from ...messages import (
@@ -65,10 +65,8 @@ from .responses import (
     encode_vote_response,
 )
 from .values import APPEND_FIELDS, HEADER_FIELDS, get_bytes, get_header, get_uint, pack
-
-if TYPE_CHECKING:
-    from .reader import MessageReader
-    from .values import Fields
+lazy from .reader import MessageReader
+lazy from .values import Fields
 
 # ── RPC types ──
 

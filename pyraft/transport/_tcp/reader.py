@@ -1,7 +1,7 @@
 """An incremental msgpack reader that limits the size and complexity of each message."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 
@@ -10,9 +10,7 @@ from ...log import Log
 from ..base import PossibleProtocolMismatchError
 from .entries import unpack_commands
 from .values import APPEND_FIELDS, LOG_FIELDS, decode_time_bytes, pack
-
-if TYPE_CHECKING:
-    from .values import Fields
+lazy from .values import Fields
 
 MAX_MESSAGE_BYTES = 64 * 3 * 1024 * 1024 + 64 * 1024
 """Enough for 64 commands of 3 MiB plus overhead.

@@ -7,7 +7,7 @@ RPCs.
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...configuration import decode_configuration, decode_peers, encode_configuration, encode_peers
 from ...errors import CorruptStoreError, TransportError
@@ -40,9 +40,7 @@ from .values import (
     pack_int,
     pack_uint,
 )
-
-if TYPE_CHECKING:
-    from .values import Fields
+lazy from .values import Fields
 
 _MAX_SNAPSHOT_BYTES = 2**60
 _MAX_SNAPSHOT_VERSION = 1

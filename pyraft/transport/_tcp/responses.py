@@ -6,8 +6,6 @@ command outcomes, ``FirstMembers`` is the initial configuration, and ``Refusal``
 application RPC was rejected. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
 """
 
-from typing import TYPE_CHECKING
-
 from ...configuration import Configuration, decode_configuration, encode_configuration
 from ...errors import CorruptStoreError, TransportError
 from ...messages import (
@@ -20,9 +18,7 @@ from ...messages import (
     StandingResponse,
 )
 from .values import get_bool, get_bytes, get_header, get_uint, header_map, pack
-
-if TYPE_CHECKING:
-    from .values import Fields
+lazy from .values import Fields
 
 
 def encode_append_response(response: AppendEntriesResponse) -> bytes:

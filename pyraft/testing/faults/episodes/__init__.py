@@ -10,14 +10,11 @@ into episodes. ``empty_disk`` and ``overtaking`` hold one longer script each. Th
 """
 
 import random
-from typing import TYPE_CHECKING
 
 from ..base import Fault
 from .scripts import SCRIPTS, Script, run_random_script
 from .stage import Stage
-
-if TYPE_CHECKING:
-    from ...cluster import SimCluster
+lazy from ...cluster import SimCluster
 
 
 class Episodes(Fault):

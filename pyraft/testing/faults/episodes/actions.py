@@ -5,14 +5,11 @@ An ``Action`` does not wait for the response. It returns the server that the req
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING
 
 from ...checkers.futures import ApiCallKind
 from ..membership import forces_change
 from .stage import Stage
-
-if TYPE_CHECKING:
-    from ...cluster import SimServer
+lazy from ...cluster import SimServer
 
 Action = Callable[[Stage, "SimServer", Random], "SimServer"]
 

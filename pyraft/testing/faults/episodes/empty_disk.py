@@ -2,15 +2,12 @@
 
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from ...checkers.futures import ApiCallKind
 from ...harness.calls import spawn_sender
 from .actions import transfer_to
 from .stage import REQUEST_SECONDS, TOTAL_OUTAGES, Stage
-
-if TYPE_CHECKING:
-    from ...cluster import SimServer
+lazy from ...cluster import SimServer
 
 _CAMPAIGN_WAIT = 2.5  # election timeouts in which every server without a leader starts to campaign
 

@@ -6,15 +6,12 @@ from dataclasses import replace
 from functools import partial
 from operator import is_
 from random import Random
-from typing import TYPE_CHECKING
 
 from ...harness.calls import spawn_sender
 from .actions import request_snapshot
 from .stage import REQUEST_SECONDS, Stage
-
-if TYPE_CHECKING:
-    from ...cluster import SimServer
-    from ...sim.tasks import SimTask
+lazy from ...cluster import SimServer
+lazy from ...sim.tasks import SimTask
 
 _STEP_SECONDS = 0.07  # virtual seconds in which a healthy disk creates and stores a snapshot
 _SCHEDULE_SECONDS = 0.02  # the snapshot interval while the schedule is checked

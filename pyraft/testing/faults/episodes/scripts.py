@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from ....errors import CantBootstrapError
 from ...checkers.availability import can_elect
@@ -31,10 +30,8 @@ from .actions import (
 from .empty_disk import empty_disk
 from .overtaking import overtaking
 from .stage import REQUEST_SECONDS, TOTAL_OUTAGES, Outage, Stage
-
-if TYPE_CHECKING:
-    from ....raft import Raft
-    from ...cluster import SimServer
+lazy from ....raft import Raft
+lazy from ...cluster import SimServer
 
 Script = Callable[[Stage, "SimServer", Random], None]
 """A function that runs one episode, given the stage, the current leader and a random stream."""

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ....errors import RaftError
 from ....messages import (
@@ -20,10 +20,8 @@ from ...harness.calls import ApiCall
 from ...liveness.episode import EpisodeChecks
 from ...sim_kv import encode_command, kv_inside
 from ..network import links_between
-
-if TYPE_CHECKING:
-    from ...cluster import SimCluster, SimServer
-    from ...sim.tasks import SimTask
+lazy from ...cluster import SimCluster, SimServer
+lazy from ...sim.tasks import SimTask
 
 REQUEST_SECONDS = 0.05
 """Virtual seconds within which a healthy leader completes a request."""
