@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from pyraft import Client, Entry
 
@@ -30,7 +30,7 @@ READ_TIMEOUT = 60.0
 # cannot take the port of a killed server before that server restarts.
 PORTS = range(25_000, 32_000)
 
-Status: TypeAlias = dict[str, Any]
+type Status = dict[str, Any]
 """The response body of ``GET /v1/status?alone``."""
 
 

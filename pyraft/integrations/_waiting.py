@@ -1,15 +1,13 @@
 """Blocking waits for adapters whose host interface is synchronous."""
 
 from concurrent.futures import wait
-from typing import TypeVar, cast
+from typing import cast
 
 from ..futures import RaftFuture
 lazy from ..client.recipes.grants import AcquireFuture, Hold
 
-T = TypeVar("T")
 
-
-def result_of(future: RaftFuture[T]) -> T:
+def result_of[T](future: RaftFuture[T]) -> T:
     """Wait for a client's future and return its result, even on the thread of an event loop.
 
     ``result`` refuses to block a loop, but ``AsyncIOScheduler`` calls its job stores there. The wait cannot

@@ -12,11 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from .threads import Signal, in_thread_task
-
-_T = TypeVar("_T")
 
 _SECONDS_PER_THREAD = 0.004
 """The process's CPU time between routine readings of all threads' clocks, per thread.
@@ -88,7 +86,7 @@ class UserCode:
     def leave(self) -> None:
         self.name = None
 
-    def call(self, name: str, function: Callable[..., _T], *args: Any) -> _T:
+    def call[T](self, name: str, function: Callable[..., T], *args: Any) -> T:
         """Return ``function(*args)``, and time the call so that a warning about a pause can name it.
 
         If the call is a step of an operation that was entered, the thread keeps the name of that operation.

@@ -2,9 +2,9 @@
 
 import re
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
-Duration: TypeAlias = float | timedelta | str
+type Duration = float | timedelta | str
 """A number of seconds, a ``timedelta``, or text with units, such as "500ms", "10s", "5m" or "1h30m"."""
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ import os
 from collections.abc import Buffer, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, TypeAlias, cast
+from typing import Any, BinaryIO, cast
 lazy from tempfile import NamedTemporaryFile
 
 from fastcrc.crc64 import xz as crc64
@@ -39,7 +39,7 @@ _UNFINISHED = ".unfinished"
 _COMPRESSED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 """The magic bytes of gzip, bzip2, xz and zstd files."""
 
-Source: TypeAlias = "str | os.PathLike[str] | BinaryIO"
+type Source = "str | os.PathLike[str] | BinaryIO"
 
 
 def check_backup(source: Source, check: Callable[[], None] = lambda: None) -> SnapshotMeta:

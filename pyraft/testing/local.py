@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, wait
 from contextlib import contextmanager
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 from ..config import Config
 from ..configuration import Configuration
@@ -17,14 +16,12 @@ from ..snapshots.inmem import InmemSnapshotStore
 from ..status import RaftState
 from ..transport.inmem import InmemNetwork, InmemTransport
 
-F = TypeVar("F", bound=FSM)
-
 _MAX_SIZE = 100  # Each server needs several threads.
 _START_TIMEOUT = 60.0
 
 
 @contextmanager
-def local_cluster(fsm_factory: Callable[[], F], size: int = 3) -> Iterator[list[Raft[F]]]:
+def local_cluster[F: FSM](fsm_factory: Callable[[], F], size: int = 3) -> Iterator[list[Raft[F]]]:
     """Run a cluster in memory for the duration of a ``with`` block, and yield a list of its servers.
 
     The first server is the leader, and all of the others know it. The IDs, which are also the addresses, are

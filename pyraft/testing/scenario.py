@@ -22,7 +22,7 @@ from math import isfinite
 from pathlib import Path
 from pkgutil import resolve_name
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from ..config import Config
 from ..errors import ConfigError
@@ -70,8 +70,6 @@ from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
 from .sim.violation import Violation
 from .sim_kv import KvFsm, on_disk_with_sessions
-
-_T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 
 _VERSION = 1
 _MAX_SERVERS = 25
@@ -866,7 +864,9 @@ def _as_tuple(only: Any) -> Any:
     return tuple(only) if isinstance(only, list) else only
 
 
-def _from_fields(kind: type[_T], subject: str, values: dict[str, Any]) -> _T:
+def _from_fields[T: "FaultSpec | ClientSpec | Scenario"](
+    kind: type[T], subject: str, values: dict[str, Any]
+) -> T:
     known = {f.name for f in fields(kind)}
     for name in values:
         if name not in known:

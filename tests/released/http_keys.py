@@ -117,7 +117,7 @@ def request(server: Server, method: str, path: str, body: bytes = b"", headers: 
             return response.read().decode()
 
 
-def events(server: Server, path: str) -> Generator[bytes, None, None]:
+def events(server: Server, path: str) -> Generator[bytes]:
     with closing(HTTPConnection(server.clients, timeout=TIMEOUT)) as connection:
         connection.request("GET", path)
         with connection.getresponse() as response:

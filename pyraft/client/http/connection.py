@@ -13,9 +13,7 @@ import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from io import BufferedReader, RawIOBase
-from typing import Any, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NamedTuple
 
 _RECEIVE_BYTES = 64 * 1024
 _MAX_HEAD_BYTES = 64 * 1024
@@ -264,7 +262,7 @@ class Connection:
         self._buffer += data
         return bool(data)
 
-    def _call(self, operation: Callable[[Any], T], argument: object) -> T:
+    def _call[T](self, operation: Callable[[Any], T], argument: object) -> T:
         """Call a blocking method of the socket within the deadline or the idle timeout."""
         if self.liveness is not None:
             return self._call_while_alive(operation, argument, self.liveness)
@@ -282,7 +280,7 @@ class Connection:
             now = self._now()
         raise TimeoutError("timed out")
 
-    def _call_while_alive(
+    def _call_while_alive[T](
         self, operation: Callable[[Any], T], argument: object, liveness: LivenessCheck
     ) -> T:
         """Like ``_call``, but wait only for as long as the server responds to probes."""

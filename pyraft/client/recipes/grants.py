@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import ref
 lazy from concurrent.futures import Future
 
@@ -41,8 +41,6 @@ suspend.
 """
 
 _BLOCKING_HINT = "For a lock that works like threading.Lock, use client.lock(name).blocking()"
-
-T = TypeVar("T")
 
 
 class GrantRequest:
@@ -759,7 +757,7 @@ class Hold:
         if self.lost.done():
             call()
 
-    def _end(
+    def _end[T](
         self,
         command: bytes,
         transform: Callable[[Any], T],
@@ -783,7 +781,7 @@ class Hold:
         return future
 
 
-class AcquireFuture(ClientFuture[T]):
+class AcquireFuture[T](ClientFuture[T]):
     """The future of a grant.
 
     If the application drops the future without claiming the result, the request leaves the wait queue or the

@@ -1,17 +1,15 @@
 """Reads a list of keys or of dead letters as it was at one log index, whatever its size."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from ..context import ClientContext
 from ..futures import ClientFuture
 
-T = TypeVar("T")
-
 _PAGE_ROWS = 1000
 
 
-def read_listing(
+def read_listing[T](
     context: ClientContext,
     future: ClientFuture[list[T]],
     page_after: Callable[[T | None, int], list[Any]],

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ...errors import (
     ConfigError,
@@ -21,8 +21,6 @@ from .watch import ChangeStream
 lazy from ...futures import RaftFuture
 lazy from ..context import ClientContext
 lazy from ..outbox import DoneCallback
-
-T = TypeVar("T", int, bool)
 
 _PAGE_KEYS = 100
 """The number of keys that ``popitem`` and ``clear`` read at a time."""
@@ -201,7 +199,9 @@ class ReplicatedDict(MutableMapping[str, Any]):
             raise ConfigError(f"deletes must be a list of keys, got {deletes!r:.80}")
         return self._write(puts, deletes, int)
 
-    def _write(self, puts: Mapping[str, Any], deletes: Iterable[str], kind: type[T]) -> RaftFuture[T]:
+    def _write[T: (int, bool)](
+        self, puts: Mapping[str, Any], deletes: Iterable[str], kind: type[T]
+    ) -> RaftFuture[T]:
         encoded, deleted, cache = self._encode(puts), [*map(self._full_key, deletes)], self._cache
 
         def record(revision: int) -> object:

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias, TypeVar
 from weakref import WeakSet
 
 import lmdb
@@ -44,8 +43,7 @@ _DEAD_READER_CHECK_INTERVAL = 64
 A check is cheap, but may wait 5 ms for the GIL.
 """
 
-Transaction: TypeAlias = "lmdb.Transaction[bytes]"
-T = TypeVar("T")
+type Transaction = "lmdb.Transaction[bytes]"
 
 
 class Environment:
@@ -181,7 +179,7 @@ class Environment:
 
     # Transactions
 
-    def read(self, work: Callable[[Transaction], T]) -> T:
+    def read[T](self, work: Callable[[Transaction], T]) -> T:
         """Run ``work`` in a new read transaction and return its result.
 
         Keep ``work`` short: pages that are freed while the transaction is open cannot be reused until it
@@ -201,7 +199,7 @@ class Environment:
         finally:
             self._map_lock.release_shared()
 
-    def write(self, change: Callable[[Transaction], T], publish: Callable[[T], None]) -> None:
+    def write[T](self, change: Callable[[Transaction], T], publish: Callable[[T], None]) -> None:
         """Run ``change`` in one transaction and commit it, growing the map as often as necessary.
 
         The caller must hold ``writing``.
@@ -222,7 +220,7 @@ class Environment:
                 if not self._clear_dead_readers():
                     self.grow(error)
 
-    def _transact(self, change: Callable[[Transaction], T], publish: Callable[[T], None]) -> None:
+    def _transact[T](self, change: Callable[[Transaction], T], publish: Callable[[T], None]) -> None:
         committing = False
         txn: Transaction | None = None
         try:

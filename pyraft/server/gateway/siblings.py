@@ -1,15 +1,12 @@
 """A record of the objects that do the same job for one Raft server, because it has several gateways."""
 
 from contextlib import suppress
-from typing import Generic, TypeVar
 from weakref import finalize, ref
 
 from ...raft import Raft
 
-T = TypeVar("T")
 
-
-class Siblings(Generic[T]):
+class Siblings[T]:
     """The objects of each server, oldest first. The record is thread-safe, and keeps nothing alive."""
 
     def __init__(self) -> None:

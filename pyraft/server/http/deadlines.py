@@ -8,12 +8,10 @@ import types
 from collections.abc import Generator
 from contextvars import Context
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from ...futures import RaftFuture
 from ...runtime.waiters import LoopWaiter
-
-T = TypeVar("T")
 
 _RESOLUTION_SECONDS = 0.05
 """Minimum time between two scans of the waiters, which bounds the cost when many of them time out."""
@@ -62,7 +60,7 @@ def _new_deadlines(loop: asyncio.AbstractEventLoop) -> _Deadlines:
 
 
 @types.coroutine
-def wait_for(future: RaftFuture[T], seconds: float) -> Generator[Any, None, T]:
+def wait_for[T](future: RaftFuture[T], seconds: float) -> Generator[Any, None, T]:
     """Wait for ``future`` and return its result. Unlike ``asyncio.wait_for``, this needs no current task.
 
     Raises:

@@ -26,7 +26,7 @@ _ROW_OVERHEAD = 64
 _turns: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
 
-async def paced(chunks: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
+async def paced(chunks: Iterator[bytes]) -> AsyncGenerator[bytes]:
     """Yield ``chunks``, while all listings on this event loop together build at most one chunk per iteration.
 
     Sending to a fast client never waits, so the listings would otherwise hold up every other request. The first two

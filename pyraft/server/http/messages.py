@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from math import isnan
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl, quote, unquote_to_bytes
 
 from ...errors import OutcomeUnknownError
@@ -16,7 +16,6 @@ from ...runtime.durations import parse_seconds
 from .deadlines import wait_for
 from .digests import DIGEST_HEADERS, BodyDigests
 
-T = TypeVar("T")
 Scope = Mapping[str, Any]
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
@@ -115,7 +114,7 @@ class Response:
     status: int
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
-    chunks: AsyncGenerator[bytes, None] | None = None
+    chunks: AsyncGenerator[bytes] | None = None
     """A streamed body to send instead of ``body``. The caller sets ``content-length`` if the length is known."""
 
     def is_short(self) -> bool:
@@ -403,7 +402,7 @@ async def write(send: Send, response: Response, request: Request | None, budget:
         budget.release(reserved)
 
 
-async def await_result(future: RaftFuture[T], request: Request, seconds: float | None = None) -> T:
+async def await_result[T](future: RaftFuture[T], request: Request, seconds: float | None = None) -> T:
     """Wait for a command's future and return its result.
 
     Args:
@@ -429,7 +428,7 @@ def _head(response: Response, length: int | None) -> dict[str, Any]:
 
 
 async def _write_chunks(
-    send: Send, response: Response, chunks: AsyncGenerator[bytes, None], request: Request
+    send: Send, response: Response, chunks: AsyncGenerator[bytes], request: Request
 ) -> None:
     """Stream a body until it ends or the client disconnects."""
     disconnected = asyncio.ensure_future(request.wait_for_disconnect())

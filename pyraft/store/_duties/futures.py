@@ -1,11 +1,9 @@
 """Chain futures with callbacks, because the gateway must not block."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from ...futures import RaftFuture
-
-T = TypeVar("T")
 
 
 def when_all_done(futures: Sequence[RaftFuture[Any]], callback: Callable[[], object]) -> None:
@@ -21,7 +19,7 @@ def when_all_done(futures: Sequence[RaftFuture[Any]], callback: Callable[[], obj
     callback()
 
 
-def chain(
+def chain[T](
     first: RaftFuture[Any], step: Callable[[RaftFuture[Any]], object], outcome: RaftFuture[T]
 ) -> RaftFuture[T]:
     """Call ``step(first)`` once ``first`` has succeeded or failed, and return ``outcome``.

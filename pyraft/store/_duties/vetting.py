@@ -1,7 +1,7 @@
 """Reject a new member that lacks an enabled feature, and a restore that needs a feature that a member lacks."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from ...errors import ConfigError, UnsupportedProtocolError
 from ...futures import RaftFuture
@@ -23,8 +23,6 @@ from .survey import (
     has_class,
     supported_features,
 )
-
-T = TypeVar("T")
 
 _HAS_KEYS = "has keys of Client.call_once, which need a class that allows them. Deploy that class on"
 
@@ -140,7 +138,7 @@ class Vetting:
         if ids := self._wait_for(self._find_lacking_keys(running)):
             raise UnsupportedProtocolError(f"its state {_HAS_KEYS} {', '.join(ids)}")
 
-    def _wait_for(self, answers: RaftFuture[T]) -> T:
+    def _wait_for[T](self, answers: RaftFuture[T]) -> T:
         finished = self._runtime.signal()
         answers.add_done_callback(lambda _: finished.set())
         if not finished.wait(2 * PROBE_TIMEOUT):

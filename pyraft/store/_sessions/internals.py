@@ -6,7 +6,7 @@ could clash with a method of their subclasses.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ...log import Log
 from .. import commands, extensions
@@ -18,8 +18,6 @@ from ..changes import Cell, Entry, Page
 from ..domain.machine import is_machine
 from ..semaphores import Grant
 from .sessions import Sessions
-
-T = TypeVar("T")
 
 NO_SESSION = extensions._NO_SESSION
 report_delay_time = commands._report_time
@@ -112,7 +110,7 @@ class StoreInternals:
         with self._store._lock:
             return self._store._index, self._store._table.cells.copy(prefix)
 
-    def capture_cells(self, prefix: str, capture: Callable[[], T]) -> tuple[int, Cells, T]:
+    def capture_cells[T](self, prefix: str, capture: Callable[[], T]) -> tuple[int, Cells, T]:
         """Return the log index, the keys under ``prefix``, and the result of ``capture`` as of the same index."""
         with self._store._lock:
             return self._store._index, self._store._table.cells.copy(prefix), capture()
@@ -136,7 +134,7 @@ class StoreInternals:
         with self._store._lock:
             return self._store._semaphores.top_holders(limit, max_names)
 
-    def get_with_owner(self, key: str, find: Callable[[int], T]) -> tuple[Entry | None, int, T | None]:
+    def get_with_owner[T](self, key: str, find: Callable[[int], T]) -> tuple[Entry | None, int, T | None]:
         """Return the entry and the session of ``key``, and ``find(session)`` as of the same log index."""
         with self._store._lock:
             cell = self._store._table.cells.get(key)
@@ -146,7 +144,7 @@ class StoreInternals:
             owner = find(session) if session else None
         return Entry(key, value, revision), session, owner
 
-    def page_with_owners(
+    def page_with_owners[T](
         self, prefix: str, after: str, limit: int, max_bytes: int, find: Callable[[int], T]
     ) -> tuple[Page, list[tuple[int, int, T]]]:
         """Return a page, and the position, the session and ``find(session)`` of each key that has a session."""

@@ -27,7 +27,7 @@ from functools import cached_property, wraps
 from hashlib import sha256
 from inspect import Parameter
 from itertools import chain, islice, repeat
-from typing import Any, Concatenate, Literal, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Literal, NamedTuple, cast
 from uuid import UUID
 
 import msgpack
@@ -42,9 +42,6 @@ from .._retries.call_keys import HASH_BYTES, NO_KEYS, RECORD_BYTES, REPEAT, REUS
 from .exceptions import for_remote_caller
 from .schema import Schema
 from .values import UnknownTypeError, is_model_type, with_tuples
-
-P = ParamSpec("P")
-F = TypeVar("F", bound=Callable[..., Any])
 
 VERSION = 1
 MARK = "__pyraft_call__"
@@ -204,7 +201,7 @@ def _copy_default(default: Any) -> Any:
     return deepcopy(default) if is_mutable else default
 
 
-def command(method: F) -> F:
+def command[F: Callable[..., Any]](method: F) -> F:
     """Mark a method of a ``Replicated`` or ``SqliteFSM`` subclass as a command, which may change the state.
 
     Every server runs the same commands in the same order, so the method must be deterministic: it may depend
@@ -221,7 +218,7 @@ def command(method: F) -> F:
     return cast(F, run)
 
 
-def query(method: F) -> F:
+def query[F: Callable[..., Any]](method: F) -> F:
     """Mark a method of any state machine as a query, which a client can run with ``Client.call``.
 
     A query runs on one server only and must not change the state, or that server diverges. A query of an
@@ -268,7 +265,7 @@ def query(method: F) -> F:
     return cast(F, run)
 
 
-def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwargs: P.kwargs) -> bytes:
+def encode_call[**P](method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwargs: P.kwargs) -> bytes:
     """Encode a call of ``method``. If the method is a command, the result can be passed to ``Raft.apply``.
 
     Args:

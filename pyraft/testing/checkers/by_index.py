@@ -2,14 +2,12 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from typing import Generic, TypeVar, overload
+from typing import overload
 
 from ...log import Log
 
-T = TypeVar("T")
 
-
-class ByIndex(Generic[T]):
+class ByIndex[T]:
     """A list in which a skipped index has the same item as the index before it.
 
     ``len`` counts the skipped indexes. Iteration and slices leave them out.

@@ -10,7 +10,7 @@ from io import RawIOBase
 from queue import Empty, Queue
 from traceback import walk_stack
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ... import messages
 from ...configuration import Server
@@ -32,7 +32,6 @@ from .fields import samples
 
 MakePair = Callable[[], tuple[Transport, Transport]]
 _OnSnapshot = Callable[[InstallSnapshotRequest, SnapshotSource], InstallSnapshotResponse | RaftError]
-T = TypeVar("T")
 
 _EVENT_TIMEOUT = 10.0
 """Seconds to wait for an expected event before the check fails."""
@@ -169,7 +168,7 @@ class _RecordedPipeline:
             )
 
 
-class _BackgroundCall(Generic[T]):
+class _BackgroundCall[T]:
     """A function call that runs on a background thread."""
 
     def __init__(self, function: Callable[[], T]) -> None:
@@ -210,7 +209,7 @@ class _BackgroundCall(Generic[T]):
         return traceback
 
 
-def _call_with_timeout(function: Callable[[], T], timeout: float = 0.0) -> T:
+def _call_with_timeout[T](function: Callable[[], T], timeout: float = 0.0) -> T:
     """Call ``function`` on another thread and return its result. Raise AssertionError if it hangs."""
     return _BackgroundCall(function).result(timeout + _EVENT_TIMEOUT)
 

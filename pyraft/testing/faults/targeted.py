@@ -8,7 +8,6 @@ import random
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TypeVar
 
 from ...core.state.node_state import RaftState
 from ...errors import CorruptStoreError, LogNotFoundError
@@ -17,8 +16,6 @@ from .base import Fault
 from .network import links_between
 lazy from ..cluster import SimCluster, SimServer
 lazy from ..sim.tasks import SimTask
-
-T = TypeVar("T")
 
 _MIN_WAIT = 0.0005  # minimum virtual seconds per wait; less than the network latency
 
@@ -42,7 +39,7 @@ class FaultScript:
         self.healed = False
         self._owner = owner
 
-    def wait(
+    def wait[T](
         self, condition: Callable[[], T], seconds: float | None = None, min_wait: float = _MIN_WAIT
     ) -> T | None:
         """Wait until ``condition()`` is true and return its value, or return None after ``seconds``."""

@@ -10,7 +10,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, TypeVar, get_type_hints
+from typing import Any, BinaryIO, NamedTuple, get_type_hints
 
 from ...errors import ConfigError
 from ...log import Log
@@ -253,11 +253,10 @@ def _parse(rows: Iterator[dict[str, Any]], path: Path) -> Recording:
     return Recording(header, steps, bytes(packed))
 
 
-_Row = TypeVar("_Row", Header, Step)
 _FIELDS = {kind: get_type_hints(kind) for kind in (Header, Step)}
 
 
-def _checked(kind: type[_Row], row: dict[str, Any]) -> _Row:
+def _checked[Row: (Header, Step)](kind: type[Row], row: dict[str, Any]) -> Row:
     """Return the fields of ``kind`` in ``row``. A later release may have added others."""
     for name, expected in _FIELDS[kind].items():
         if type(value := row.get(name)) is not expected or (type(value) is int and not 0 <= value < 1 << 63):

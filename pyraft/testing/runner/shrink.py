@@ -14,7 +14,6 @@ the last operation that each client started.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from time import monotonic
-from typing import TypeVar
 
 from ...errors import ConfigError
 from ...fsm import FSM
@@ -24,7 +23,6 @@ _MAX_BISECT_DEPTH = 6  # bisect the schedule down to ranges of 2 ** -6 of its le
 _FOREVER = 10**9  # more scheduling decisions than any run makes
 _MAX_ROUNDS = 3
 _MIN_SECONDS = 0.1  # virtual seconds; shorter runs are not worth truncating
-_T = TypeVar("_T")
 
 
 @dataclass
@@ -220,7 +218,7 @@ class _Shrinker:
 
     # -- helpers ---------------------------------------------------------------------------------
 
-    def _minimize(self, items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> None:
+    def _minimize[T](self, items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> None:
         """Remove as many items as possible, first trying all of them (ddmin: Zeller and Hildebrandt, 2002)."""
         remaining = list(items)
         if not remaining or fails([]):
@@ -238,8 +236,8 @@ class _Shrinker:
                     return
                 parts = min(2 * parts, len(remaining))
 
-    def _pin_items(
-        self, description: str, fails_with_only: Callable[[Sequence[_T]], bool], items: Sequence[_T]
+    def _pin_items[T](
+        self, description: str, fails_with_only: Callable[[Sequence[T]], bool], items: Sequence[T]
     ) -> bool:
         """Restrict the scenario to the items that occurred, and return whether it still fails the same way."""
         if fails_with_only(items):

@@ -3,15 +3,13 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVarTuple
+from typing import Any
 
 from ...runtime.waiters import new_loop_waiter
 from ...server.http.deadlines import _new_deadlines
 from ..sim.line_preemption import never_preempt
 from ..sim.runtime import SimRuntime, SimSignal
 from ..sim.tasks import Killed, SimulationError, TaskWorker
-
-Ts = TypeVarTuple("Ts")
 
 never_preempt(new_loop_waiter, _new_deadlines)  # Both cache objects for the event loops of all runs.
 
@@ -69,7 +67,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self._runtime.clock.read()
 
-    def call_soon_threadsafe(
+    def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> asyncio.Handle:
         # From Python 3.14, the inherited method creates a real lock. Simulated threads never run in parallel.
@@ -83,7 +81,9 @@ class SimLoop(asyncio.BaseEventLoop):
         task.add_done_callback(self._unfinished.pop)
         return task
 
-    def run_in_executor(self, executor: Any, func: Callable[[*Ts], Any], *args: *Ts) -> asyncio.Future[Any]:
+    def run_in_executor[*Ts](
+        self, executor: Any, func: Callable[[*Ts], Any], *args: *Ts
+    ) -> asyncio.Future[Any]:
         """Run ``func`` on a new simulated thread."""
         future = self.create_future()
 

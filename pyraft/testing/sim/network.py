@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
-from typing import Any, BinaryIO, Protocol, TypeVar
+from typing import Any, BinaryIO, Protocol
 
 from ...configuration import Server
 from ...errors import NotDeliveredError, RaftError, TransportError
@@ -42,8 +42,6 @@ from .rpc import (
 )
 from .runtime import SimRuntime
 from .scheduler import Scheduler
-
-T = TypeVar("T")
 
 _DECODE_CACHE_SIZE = 1000  # decoded messages to cache
 
@@ -323,7 +321,7 @@ class SimNetwork:
             seconds += rng.random() * conditions.late_by
         return seconds + extra
 
-    def decode_cached(self, decode: Callable[[bytes], T], payload: bytes) -> T:
+    def decode_cached[T](self, decode: Callable[[bytes], T], payload: bytes) -> T:
         """Return ``decode(payload)``, using a cache because heartbeats and responses repeat often."""
         if self.scheduler.lines is not None and not self.scheduler.preemption_suspended:
             # With line preemption, a cache hit would skip lines and make the schedule depend on the cache.

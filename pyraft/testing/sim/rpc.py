@@ -4,7 +4,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ...configuration import Server
 from ...errors import NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
@@ -36,7 +36,6 @@ from .scheduler import Scheduler
 
 RpcResult = Response | RaftError
 ResponseObserver = Callable[[object], None] | None
-R = TypeVar("R")
 
 _PROBE_SECONDS = 10.0
 """Idle time after which the real transports send a keepalive, which a restarted peer rejects with a reset."""
@@ -73,7 +72,7 @@ class NetworkView(Protocol):
 
     def draw_reset_delay(self) -> float | None: ...
 
-    def decode_cached(self, decode: Callable[[bytes], R], payload: bytes) -> R: ...
+    def decode_cached[R](self, decode: Callable[[bytes], R], payload: bytes) -> R: ...
 
     def track_delivery(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]: ...
 
@@ -109,7 +108,7 @@ class TransportView(Protocol):
     def forget_stream(self, stream: SimPipeline) -> None: ...
 
 
-def encode_result(encode: Callable[[R], bytes], result: R | RaftError) -> tuple[bool, bytes]:
+def encode_result[R](encode: Callable[[R], bytes], result: R | RaftError) -> tuple[bool, bytes]:
     """Encode a response or an error as ``(is_error, payload)``."""
     if isinstance(result, UnsupportedProtocolError):
         return True, b"U" + str(result).encode()
@@ -118,7 +117,7 @@ def encode_result(encode: Callable[[R], bytes], result: R | RaftError) -> tuple[
     return False, encode(result)
 
 
-def decode_result(
+def decode_result[R](
     network: NetworkView, decode: Callable[[bytes], R], is_error: bool, payload: bytes
 ) -> R | RaftError:
     """Decode the output of ``encode_result``."""

@@ -12,7 +12,7 @@ behind ``Raft.ask``, and ``refusal`` is the reason why it was rejected. ``lineag
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from ...configuration import (
     Configuration,
@@ -59,8 +59,6 @@ _MAX_SNAPSHOT_BYTES = 2**60
 """One exbibyte. No disk is that large, so a larger size indicates a corrupt request."""
 _MAX_SNAPSHOT_VERSION = 1
 
-_R = TypeVar("_R", bound=AnyRequest)
-
 
 @dataclass(frozen=True, slots=True)
 class Method:
@@ -92,7 +90,7 @@ def _encode_cluster_id(request: AnyRequest) -> bytes:
     return pb.ClusterName(cluster_id=request.cluster_id, generations=generations).SerializeToString()
 
 
-def _name_cluster(request: _R, data: bytes) -> _R:
+def _name_cluster[R: AnyRequest](request: R, data: bytes) -> R:
     message = parse(pb.ClusterName, data)
     request.name_cluster(message.cluster_id).name_generations(message.generations)
     return request

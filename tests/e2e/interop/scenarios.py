@@ -14,7 +14,7 @@ MIB = 1024 * 1024
 P = ParamSpec("P")
 
 
-def step(function: Callable[P, None]) -> Callable[P, None]:
+def step[**P](function: Callable[P, None]) -> Callable[P, None]:
     """Decorate a step to print its duration, which pytest shows when a test fails."""
 
     @functools.wraps(function)

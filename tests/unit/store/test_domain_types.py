@@ -11,7 +11,7 @@ from fractions import Fraction
 from functools import cached_property
 from io import BytesIO
 from ipaddress import IPv4Address
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -468,7 +468,7 @@ def _to_fraction(stored):
 T = TypeVar("T")
 
 
-class Page(pydantic.BaseModel, Generic[T]):
+class Page[T](pydantic.BaseModel):
     items: list[T]
 
 

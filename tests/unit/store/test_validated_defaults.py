@@ -80,7 +80,7 @@ def test_only_the_validators_of_the_missing_field_run():
     class Order(BaseModel, validate_default=True, defer_build=True):
         id: Annotated[int, AfterValidator(lambda id: id + 1)]
         label: str = "no. "
-        parts: list["Order"] = ()
+        parts: list[Order] = ()
 
         @field_validator("label")
         @classmethod

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Sequence
 from functools import partial
 from math import inf
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from ...checkers.futures import leader_term
 from ...cluster import SimCluster, SimServer
@@ -22,8 +22,6 @@ from ..targeted import FaultScript, _others
 from .base import AimedFault
 from .false_start import false_start
 from .triggers import MESSAGE_KINDS, Rule, Triggers
-
-T = TypeVar("T")
 
 _ROUND_TRIPS = 0.02  # virtual seconds in which a healthy cluster completes most requests
 _LOG = ("entries", "commit")
@@ -609,7 +607,7 @@ class Ambush(AimedFault):
     def _leader(self) -> SimServer:
         return self._cluster.current_leader() or self._rng.choice(_others(self._cluster))
 
-    def _some(self, items: Sequence[T], least: int = 1, most: int = 3) -> list[T]:
+    def _some[T](self, items: Sequence[T], least: int = 1, most: int = 3) -> list[T]:
         return self._rng.sample(items, min(self._rng.randint(least, most), len(items)))
 
     def _duration(self) -> float:
