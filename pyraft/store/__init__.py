@@ -5,9 +5,6 @@ ordinary class into a state machine. ``Sessions`` wraps any state machine and de
 ``SqliteFSM`` keeps its state in an SQLite database on disk.
 """
 
-from typing import TYPE_CHECKING
-
-from ..runtime.lazy import load_module
 from . import commands, extensions
 from ._encoding.codec import pack_answer, pack_refusal, read_answer
 from ._keys.store import Store
@@ -20,17 +17,7 @@ from .domain.replicated import Replicated, encode_migration
 from .domain.values import TypeCodec
 from .extensions import session_of
 from .semaphores import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
-
-if TYPE_CHECKING:
-    from .sqlite.fsm import SqliteFSM
-else:
-
-    def __getattr__(name: str) -> object:
-        # Some builds of Python have no sqlite3 module, and the other state machines do not need it.
-        if name == "SqliteFSM":
-            return load_module(".sqlite.fsm", __name__).SqliteFSM
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
+lazy from .sqlite.fsm import SqliteFSM  # Some builds of Python lack sqlite3.
 
 __all__ = [
     "Changes",

@@ -38,7 +38,7 @@ class Broken:
 sys.meta_path.insert(0, Broken)
 try:
     from {package} import {name}
-except ImportError as error:
+except AttributeError as error:
     print(error)
 """
 
@@ -60,8 +60,6 @@ def test_failed_import_on_first_use_shows_its_cause(path):
     assert "the real cause" in run_python(BROKEN_IMPORT.format(package=package, name=name))
 
 
-needs_lazy_imports = pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports need Python 3.15")
-
 LAZY_TYPES = """
 lazy import models.dotted
 lazy import models.last
@@ -82,7 +80,6 @@ print(*(kind.__name__ for kind in Shop.__pyraft_schema__.types.names))
 """
 
 
-@needs_lazy_imports
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
 def test_lazily_imported_types_are_found(tmp_path, header):
     names = {"Annotated", "Dotted", "Field", "Last", "Named"}
@@ -113,7 +110,6 @@ with contextlib.ExitStack() as stack:
 """
 
 
-@needs_lazy_imports
 @pytest.mark.slow
 def test_cluster_runs_if_all_imports_are_lazy(tmp_path):
     run_python(f"home = {str(tmp_path)!r}{ALL_LAZY}")
