@@ -1,6 +1,6 @@
 """The top-level parser, whose help lists the commands by task."""
 
-from argparse import ArgumentParser
+from argparse import ArgumentParser, HelpFormatter
 from typing import Any
 
 _GROUPS = {
@@ -26,7 +26,7 @@ class MainParser(ArgumentParser):
         self._summaries[name] = help.partition(";")[0]
         return self.commands.add_parser(name, help=help, **options)
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: HelpFormatter | None = None) -> str:
         usage = "%(prog)s [-h] [--version] COMMAND ..."
         shown = ArgumentParser(self.prog, usage, self.description, self.epilog)
         shown.add_argument("--version", action="version")
@@ -34,4 +34,4 @@ class MainParser(ArgumentParser):
             group = shown.add_argument_group(title)
             for name in names.split():
                 group.add_argument(name, help=self._summaries[name])
-        return shown.format_help()
+        return shown.format_help(formatter)

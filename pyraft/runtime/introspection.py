@@ -2,14 +2,13 @@
 
 import inspect
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dis import Instruction, get_instructions
 from itertools import pairwise
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, LazyImportType, ModuleType, SimpleNamespace
 from typing import Any, get_type_hints
-lazy from annotationlib import Format, get_annotations
-lazy from types import LazyImportType
 
 _DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
 """Code that uses one of these names can assign attributes whose names do not appear in it."""
@@ -26,20 +25,13 @@ _LITERAL_TYPES: dict[str, type] = {
 
 
 def signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature of ``function`` without evaluating its annotations.
-
-    Since Python 3.14, annotations are evaluated lazily, so they may use names that are not defined at run time.
-    """
-    if sys.version_info >= (3, 14):
-        return inspect.signature(function, annotation_format=Format.STRING)
-    return inspect.signature(function)
+    """Return the signature of ``function`` without evaluating its annotations, which may use undefined names."""
+    return inspect.signature(function, annotation_format=Format.STRING)
 
 
 def annotations_of(kind: type) -> dict[str, Any]:
     """Return the annotations in the body of a class, without evaluating them."""
-    if sys.version_info >= (3, 14):
-        return get_annotations(kind, format=Format.STRING)
-    return inspect.get_annotations(kind)
+    return get_annotations(kind, format=Format.STRING)
 
 
 def annotated_names(kind: type) -> set[str]:
@@ -69,15 +61,14 @@ def look_up(scope: Mapping[str, Any], name: str) -> Any:
     A lazy import is carried out, so that the result does not depend on whether this process has used the name.
     """
     value = scope.get(name)
-    if sys.version_info >= (3, 15):
-        try:
-            if type(value) is LazyImportType:
-                return value.resolve()
-            # ``lazy import package.module`` leaves no placeholder in the package.
-            if name not in scope and f"{scope.get('__name__')}.{name}" in sys.lazy_modules:
-                return getattr(sys.modules.get(scope["__name__"]), name)
-        except ImportError, AttributeError:  # The module may exist only for type checkers.
-            return None
+    try:
+        if type(value) is LazyImportType:
+            return value.resolve()
+        # ``lazy import package.module`` leaves no placeholder in the package.
+        if name not in scope and f"{scope.get('__name__')}.{name}" in sys.lazy_modules:
+            return getattr(sys.modules.get(scope["__name__"]), name)
+    except ImportError, AttributeError:  # The module may exist only for type checkers.
+        return None
     return value
 
 

@@ -151,8 +151,7 @@ def check_gil_enabled() -> None:
     pyraft resolves races with single operations on slots, dicts and lists; for example, a thread claims a
     future by deleting a slot. Only the GIL is known to guarantee that exactly one thread wins.
     """
-    is_gil_enabled = getattr(sys, "_is_gil_enabled", None)  # Python 3.13 and later
-    if is_gil_enabled is not None and not is_gil_enabled():
+    if not sys._is_gil_enabled():
         raise ConfigError(
             "pyraft does not support running without the global interpreter lock (a free-threaded build). "
             "Start Python with PYTHON_GIL=1 in the environment or with -X gil=1, or use a standard build"

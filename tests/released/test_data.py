@@ -26,8 +26,6 @@ GO = Path(__file__).parents[1] / "unit" / "snapshots" / "golden"
 def released(request, tmp_path):
     """Unpack the archive and return the parent of the data directories and their expected contents."""
     with tarfile.open(request.param) as tar:
-        # Extraction filters were added in Python 3.11.4.
-        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(tmp_path)  # noqa: S202  (our own)
     return tmp_path, json.loads((tmp_path / "released.json").read_text())
 

@@ -21,7 +21,6 @@ pytestmark = pytest.mark.version_dependent
 )
 def test_a_stored_key_gives_its_first_result_and_refuses_another_request(archive, kind, source, tmp_path):
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(tmp_path)  # noqa: S202  (our own)
     root, add = tmp_path / kind, KINDS[kind].add
     if source == "backup":

@@ -36,7 +36,6 @@ def recorded_for(*kinds):
 def root(release, tmp_path, kind):
     """Unpack the files of one kind of server, and return their folder."""
     with tarfile.open(Path(__file__).parent / "data" / "server" / f"{release}.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(tmp_path, (one for one in tar if one.name.startswith(kind)))  # noqa: S202  (our own)
     return tmp_path / kind
 

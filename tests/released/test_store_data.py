@@ -18,7 +18,6 @@ from tests.released.make_store_data import ROUNDS, TIMEOUT, apply, state_of
 def released(request, tmp_path):
     """Unpack the archive into ``tmp_path`` and return what the release recorded."""
     with tarfile.open(Path(__file__).parent / "data" / "store" / f"{request.param}.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(tmp_path)  # noqa: S202  (our own archive)
     return json.loads((tmp_path / "released.json").read_text())
 

@@ -30,7 +30,6 @@ def recorded(request):
 @pytest.fixture(params=KINDS)
 def directory(request, recorded, tmp_path):
     with tarfile.open(recorded) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         archive.extractall(tmp_path)  # noqa: S202  (our own)
     return tmp_path / request.param
 

@@ -59,7 +59,6 @@ def _extract(commit, paths, folder):
     if found.returncode:
         give_up(f"needs the project's history: {found.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(folder)  # noqa: S202  (our own)
 
 

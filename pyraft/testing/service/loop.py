@@ -61,7 +61,7 @@ class SimLoop(asyncio.BaseEventLoop):
             # Otherwise the garbage collector would run their cleanup code at an arbitrary moment.
             for task in list(self._unfinished):
                 with suppress(Killed, Exception):
-                    task.get_coro().close()
+                    task.get_coro().close()  # type: ignore[union-attr]  # No task is eager.
             self.close()
 
     def time(self) -> float:

@@ -15,7 +15,6 @@ from types import TracebackType
 from typing import Any
 
 from ...runtime.threads import Inbox, Runtime, Signal, Task
-from .line_preemption import untraced
 from .scheduler import _EPOCH_NS, _EPSILON, Scheduler
 from .tasks import Killed, SimTask, SimulationError, TaskGroup, _is_from_live_task
 
@@ -130,7 +129,7 @@ class SimRuntime(Runtime):
         return task
 
     def inbox(self, name: str) -> Inbox:
-        return SimInbox(self) if self.scheduler.lines is None else _UntracedInbox(self)
+        return SimInbox(self)
 
     def signal(self) -> Signal:
         self.scheduler.switch()  # The caller has typically just checked a condition and is about to wait.
@@ -182,12 +181,6 @@ class SimRuntime(Runtime):
         self.scheduler.switch()
         if self.group.dead:
             self.group.check_alive()
-
-
-class UntracedRuntime(SimRuntime):
-    """A ``SimRuntime`` with less tracing overhead, for runs with line preemption."""
-
-    now = untraced(SimRuntime.now)  # type: ignore[arg-type]
 
 
 class SimSignal(Signal):
@@ -297,13 +290,6 @@ class SimInbox(Inbox):
     def _drain(self, dispose: Callable[[Any], None]) -> None:
         while self._queue:
             dispose(self._queue.popleft())
-
-
-class _UntracedInbox(SimInbox):
-    """A ``SimInbox`` with less tracing overhead. ``put`` is still traced because it may invoke a callback."""
-
-    __slots__ = ()
-    take = untraced(SimInbox.take)  # type: ignore[arg-type]
 
 
 class SimLock(AbstractContextManager[Any]):

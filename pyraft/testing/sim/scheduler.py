@@ -16,12 +16,11 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Iterable
 from random import Random
-from sys import gettrace, settrace
 from threading import get_ident
 from typing import Any
 
 from .determinism import collection_paused, find_imported_names, install_guards, remove_guards
-from .line_preemption import IS_TRACED, line_preemption
+from .line_preemption import LinePreemption
 from .locks import ApplicationLock
 from .policies import Policy, RandomPolicy
 from .tasks import _MASK, DriverToken, Killed, SimTask, SimulationError, TaskGroup, _raise_in_thread
@@ -82,7 +81,7 @@ class Scheduler:
         self.world = TaskGroup("world")
         self.policy = RandomPolicy() if policy is None else policy
         self.policy.seed(self.random("schedule"))
-        self.lines = line_preemption(self, preempt_lines) if preempt_lines > 0 else None
+        self.lines = LinePreemption(self, preempt_lines) if preempt_lines > 0 else None
         self._workers = fastest_worker_pool(self) if may_share_thread else ThreadWorkerPool()
         self._streams: dict[str, int] = {}
         self._runnable: list[SimTask] = []
@@ -101,7 +100,6 @@ class Scheduler:
         self._driver = SimTask(self, 0, "driver", self.world, lambda: None, False)
         self._driver.ident = get_ident()
         self.current: SimTask = self._driver
-        self._is_traced = self.lines is not None and IS_TRACED
 
     # -- public interface ------------------------------------------------------------------------
 
@@ -273,20 +271,12 @@ class Scheduler:
 
     # -- switching -------------------------------------------------------------------------------
 
-    def switch(self, may_be_traced: bool = True) -> None:
+    def switch(self) -> None:
         """Mark a switch point, where another task may run. On the driver, do nothing.
 
         Raises:
             Killed: If the current task's server has crashed.
         """
-        if self._is_traced and may_be_traced and (tracer := gettrace()) is not None:
-            # This inlines untraced(). Wrapping the method on one instance would slow down its lookup on all
-            # instances.
-            settrace(None)
-            try:
-                return self.switch(False)
-            finally:
-                settrace(tracer)
         me = self.current
         if me is self._driver:
             # While the simulation is paused, other real threads may use a simulated store too.
@@ -320,12 +310,6 @@ class Scheduler:
 
         If ``group`` is given, killing that group also wakes the task.
         """
-        if self._is_traced and (tracer := gettrace()) is not None:
-            settrace(None)
-            try:
-                return self.park(until, group)
-            finally:
-                settrace(tracer)
         me = self.current
         if get_ident() != me.ident:
             self._reject_foreign_thread()

@@ -5,8 +5,8 @@ package is installed, all tasks can instead share one real thread. Switching the
 run is identical step for step. The driver keeps its own thread, so it can still handle Ctrl-C and detect a
 stuck task.
 
-Greenlets are not used with users' state machines, because all servers would share any ``threading.local``. On
-Python 3.12 and later they are not used with line preemption either, which tracks tasks by thread (see
+Greenlets are not used with users' state machines, because all servers would share any ``threading.local``.
+They are not used with line preemption either, which tracks tasks by thread (see
 ``line_preemption.py``).
 """
 
@@ -19,7 +19,6 @@ from types import FrameType
 from typing import Any
 
 from .determinism import register_thread, unregister_thread
-from .line_preemption import IS_TRACED
 from .tasks import DriverToken, SchedulerView, SimTask, TaskWorker
 
 
@@ -131,7 +130,7 @@ def fastest_worker_pool(scheduler: SchedulerView) -> ThreadWorkerPool:
         import greenlet
     except ImportError:
         return ThreadWorkerPool()
-    if sys.gettrace() is not None or (scheduler.lines is not None and not IS_TRACED):
+    if sys.gettrace() is not None or scheduler.lines is not None:
         return ThreadWorkerPool()
     return GreenletWorkerPool(scheduler, greenlet)
 
@@ -142,14 +141,13 @@ class GreenletWorkerPool(ThreadWorkerPool):
     def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
         self._scheduler = scheduler
         self._greenlet = greenlet
-        self._worker_class = _GreenletWorker if scheduler.lines is None else _TracedWorker
         self._carrier: _Carrier | None = None
 
     def assign(self, task: SimTask) -> TaskWorker:
         carrier = self._carrier
         if carrier is None:
             carrier = self._carrier = _Carrier(self._scheduler, self._greenlet)
-        worker = carrier.idle.pop() if carrier.idle else self._worker_class(carrier)
+        worker = carrier.idle.pop() if carrier.idle else _GreenletWorker(carrier)
         worker.task = task
         return worker
 
@@ -264,21 +262,3 @@ class _GreenletWorker:
                 break
             self.switch_to(next_token)
         self.run_token.task = None
-
-
-class _TracedWorker(_GreenletWorker):
-    """A greenlet worker that saves and restores the tracing state, which Python keeps per thread.
-
-    That state consists of the trace function and whether a call to it is in progress.
-    """
-
-    def switch_to(self, run_token: Any) -> None:
-        tracer = sys.gettrace()
-        if tracer is not None:
-            sys.settrace(None)
-        if type(run_token) is DriverToken or not run_token:
-            sys.call_tracing(self._carrier.home.switch, (run_token,))
-        else:
-            sys.call_tracing(run_token.switch, ())
-        if tracer is not None:
-            sys.settrace(tracer)

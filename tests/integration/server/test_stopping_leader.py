@@ -1,7 +1,6 @@
 """A ``Server`` that stops as the leader transfers leadership first."""
 
 import logging
-import threading
 from contextlib import ExitStack
 
 import pytest
@@ -43,20 +42,6 @@ def test_a_transfer_that_never_ends_does_not_block_the_shutdown(servers, monkeyp
     monkeypatch.setattr(servers[0].raft, "leadership_transfer", lambda: RaftFuture(ThreadRuntime()))
     servers[0].stop()
     assert servers[0].raft.state is RaftState.SHUTDOWN
-
-
-def test_a_leader_stops_cleanly_if_no_thread_can_start(servers, monkeypatch):
-    """This is the case in an ``atexit`` handler on Python 3.12."""
-
-    def refuse(thread):
-        raise RuntimeError("can't create new thread at interpreter shutdown")
-
-    for follower in servers[1:]:  # They share this interpreter, but must not be affected.
-        follower.stop()
-    with monkeypatch.context() as patch:
-        patch.setattr(threading.Thread, "start", refuse)
-        servers[0].stop()
-    assert servers[0].raft.failure is None
 
 
 def test_the_only_voter_stops_without_a_transfer(tmp_path, caplog):

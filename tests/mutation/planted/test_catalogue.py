@@ -26,7 +26,7 @@ def test_mutant_applies_and_has_no_stale_references(mutant):
 
 def test_real_bug_is_caught_and_a_harmless_mutant_is_not():
     tests = ("tests/unit/runtime/test_durations.py",)
-    file, before = "runtime/durations.py", "from __future__ import annotations\n"
+    file, before = "runtime/durations.py", "import re\n"
     harmless = Mutant("harmless", file, before, before + "\n", "nothing")
     wrong = Mutant(
         "wrong", file, "return value.total_seconds()", "return value.days", "a timedelta counts seconds"

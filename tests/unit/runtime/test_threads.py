@@ -11,7 +11,7 @@ import pytest
 from pyraft.errors import ForkedProcessError
 from pyraft.runtime.process import ForkGuard
 from pyraft.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime, ThreadSignal
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.interrupting import interrupted_at_each_line
 from tests.support.signals import signal_stream
 from tests.support.threads import in_thread, on_pyraft_thread
@@ -470,28 +470,3 @@ def test_event_put_at_any_point_of_a_timed_take_wakes_the_owner():
         return lambda: taken.append(inbox.take(deadline)), lambda: inbox.put("a"), check
 
     interrupted_at_each_line(ThreadInbox.take, make)
-
-
-def test_leftover_wakeup_does_not_end_a_wait_early():
-    inbox = ThreadInbox()
-    for _ in range(3):
-        deadline = later(0.01)
-        assert inbox.take(deadline) is None
-        assert time.monotonic() >= deadline
-        inbox.put("a")
-        assert inbox.take() == "a"
-
-
-def test_interrupted_put_wakes_the_owner():
-    def interrupt():
-        raise KeyboardInterrupt
-
-    inbox = ThreadInbox()
-    inbox._queue = ClosedDuringPut(inbox._queue, interrupt, "after")
-    joined = in_thread(lambda: inbox.take(later(10 * WAIT_TIMEOUT)))
-    eventually(lambda: inbox._needs_wakeup)
-
-    with pytest.raises(KeyboardInterrupt):
-        inbox.put("a")
-
-    assert joined() == "a"

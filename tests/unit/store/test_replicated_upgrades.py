@@ -1,7 +1,6 @@
 """Tests for a Replicated class that restores a snapshot of another version of itself."""
 
 import io
-import sys
 
 import pytest
 
@@ -137,7 +136,6 @@ def test_added_attribute_is_not_reported(caplog):
     assert caplog.messages == []
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")
 def test_annotations_may_use_names_that_are_undefined_at_run_time():
     class Basket(Replicated):
         items: Undefined[str]  # noqa: F821

@@ -1,7 +1,6 @@
 """Nothing in ``configure`` writes to an existing database, and a harmless one keeps working."""
 
 import sqlite3
-import sys
 from contextlib import closing
 
 import pytest
@@ -243,7 +242,6 @@ def test_script_may_follow_a_commit(tmp_path):
         assert fsm.db.execute("PRAGMA cache_size").fetchall() == [(123,)]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs Connection.setconfig")
 def test_readers_trust_the_schema_after_setconfig(tmp_path, monkeypatch):
     def configure(self, connection, configure=Bookings.configure):
         connection.setconfig(sqlite3.SQLITE_DBCONFIG_TRUSTED_SCHEMA, False)
