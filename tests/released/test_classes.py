@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from pyraft.store.versions import COMPARED_IDS
 from tests.support import class_shapes
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses
@@ -83,7 +82,7 @@ class Cluster:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("host", ["Server", "Raft.open"])
 @pytest.mark.parametrize("kind", ["InMemory", "InSqlite"])
-def test_upgrade_under_writes_rollback_and_the_next_cluster_version(tmp_path, kind, host):
+def test_upgrade_under_writes_and_rollback(tmp_path, kind, host):
     old = code_of(PREVIOUS)
     with ExitStack() as stack:
         cluster = Cluster(tmp_path, kind, host, stack)
@@ -93,8 +92,3 @@ def test_upgrade_under_writes_rollback_and_the_next_cluster_version(tmp_path, ki
         for id, code in [*((id, PROJECT) for id in IDS), *((id, old) for id in IDS)]:
             cluster.start(id, code)
             assert cluster.check(id) == first
-        if host == "Server":
-            for id in IDS:
-                assert cluster.check(id) == first < COMPARED_IDS
-                cluster.start(id, PROJECT, SKIP_ROLLBACK_HOUR="1")
-            eventually(lambda: cluster.check("n3") == COMPARED_IDS, "the cluster version rises")

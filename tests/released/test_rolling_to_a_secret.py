@@ -1,4 +1,4 @@
-"""Three machines go from the previous release to plain text by choice, to a secret and to another secret."""
+"""Three machines go from plain text to a secret and to another secret."""
 
 import os
 import threading
@@ -13,7 +13,6 @@ from tests.e2e.faults.network import HOSTS, inside
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.machines import with_machines
 from tests.support.project import PROJECT
-from tests.support.releases import PREVIOUS, code_of
 from tests.support.serve_processes import Process, run_cli
 from tests.support.tokens import line
 
@@ -22,12 +21,12 @@ URLS = ",".join(f"http://{host}:7100" for host in HOSTS.values())
 
 
 class Machine(Process):
-    def __init__(self, home, id, code):
-        super().__init__(home, id, 7100, {}, code)
+    def __init__(self, home, id):
+        super().__init__(home, id, 7100, {}, PROJECT)
         self.id, self.clients = id, f"{HOSTS[id]}:7100"
         self.base = ["serve", str(home / id), "--id", id, "--members", MEMBERS, "--until-eof"]
         self.base += ["--tokens", str(home / "tokens")]
-        self.command = [*self.base, "--clients", self.clients]
+        self.command = [*self.base, "--clients", self.clients, "--no-tls"]
 
     def command_line(self):
         return [*inside(self.id), *super().command_line()]
@@ -35,7 +34,7 @@ class Machine(Process):
     def restart(self, *options):
         self.process.terminate()
         assert self.process.wait(WAIT_TIMEOUT) == 0
-        self.code, self.command = PROJECT, [*self.base, "--clients", self.clients, *options]
+        self.command = [*self.base, "--clients", self.clients, *options]
         self.start()
 
     def passes(self, check):
@@ -44,10 +43,10 @@ class Machine(Process):
             return connection.getresponse().status == 200
 
 
-def roll(home, previous):
+def roll(home):
     home, counted, is_over = Path(home), [0], threading.Event()
     (home / "tokens").write_text(line("ann", "admin"))
-    machines = [Machine(home, id, previous) for id in HOSTS]
+    machines = [Machine(home, id) for id in HOSTS]
     old, new = os.urandom(32).hex(), os.urandom(32).hex()
 
     def count():
@@ -65,9 +64,6 @@ def roll(home, previous):
     writer = threading.Thread(target=count, daemon=True)
     writer.start()
     for machine in machines:
-        wait_for(machine, "ready")
-    for machine in machines:
-        machine.restart("--no-tls")
         wait_for(machine, "ready")
     for step, secrets in enumerate([old, f"{old}\n{new}", f"{new}\n{old}", new]):
         (home / "secret").write_text(secrets)
@@ -89,4 +85,4 @@ def roll(home, previous):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_no_write_is_lost_or_repeated(tmp_path):
-    with_machines(roll, tmp_path, code_of(PREVIOUS))
+    with_machines(roll, tmp_path)

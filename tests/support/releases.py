@@ -18,7 +18,7 @@ import pytest
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.project import PROJECT
 
-PREVIOUS = "c4f5c1db"
+PREVIOUS = "5382e822"
 """The release whose manual is a promise, and from which a running cluster can be upgraded."""
 
 _SHARED = "RELEASES_FOLDER"

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 from ...client.http.transport import HttpRequest
 from ...store import QueueSize, commands
-from ..cluster import ClusterClient, RejectedError, checked_text, decode_json
+from ..cluster import ClusterClient, checked_text, decode_json
 from ..exit_codes import NEGATIVE, NOT_APPLIED, SUCCESS, USAGE, ExitError
 from ..keys import read_value, shorten
 from ..output import confirm, print_json, print_out, print_streaming, print_table
@@ -100,17 +100,9 @@ def _list(options: Namespace, path: str, field: str, **parameters: object) -> li
     """Return all rows of a list, as they were at one log index."""
     client, target = ClusterClient(options), partial(_target, path, **parameters, max_age=options.max_age)
     page = client.get_json(target())
-    rows: list[_Row] = page[field]
     if "after" in page:  # A second page would show a later state, so ask for everything in one response.
-        try:
-            page = _download(client, target(limit="all", timeout=options.timeout / 2))
-            rows = page[field]
-        except RejectedError as error:
-            if error.code != USAGE:  # The previous release rejects this limit, and has only pages.
-                raise
-    while "after" in page:
-        page = client.get_json(target(after=page["after"]))
-        rows += page[field]
+        page = _download(client, target(limit="all", timeout=options.timeout / 2))
+    rows: list[_Row] = page[field]
     return rows
 
 

@@ -5,8 +5,7 @@ has been upgraded, so that the operator can still roll back, unless a feature ne
 does not wait until the first use of such a feature, because a member may be down by then, and the version can be
 raised only while every member responds. A new cluster has no release to roll back to, so it does not wait.
 
-A cluster below ``BASELINE`` takes that version without waiting if it can still roll back afterward. That requires a
-gateway on every member, because the previous release runs no duties without one, and would never resume a queue item.
+A cluster below ``BASELINE`` takes that version without waiting, because it can still roll back afterward.
 
 Safety does not depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``).
 The checks here protect availability, by not raising the version while such a member exists.
@@ -46,7 +45,6 @@ from .survey import (
     Surveyor,
     applied_version,
     find_lacking,
-    has_gateway,
     supported_features,
 )
 
@@ -243,7 +241,7 @@ class ClusterVersions:
         if not is_leader:  # Only a leader's surveys would notice that a member has been rolled back.
             self._supported_since = inf
         is_low = self.current < BASELINE and not self.surveyor.has_member_without_channel
-        is_urgent = is_new or (is_low and self._needs_baseline_now(self.surveyor.has_gateway))
+        is_urgent = is_new or is_low
         if now >= self._polled_at + (RETRY_SECONDS if is_urgent else _POLL_SECONDS):
             if is_leader and self.current < MAX_VERSION:
                 self._polled_at = now
@@ -277,14 +275,12 @@ class ClusterVersions:
                 is_due = self.relies_on_sessions or is_machine(self._sessions.fsm)
             else:
                 responses = [about for about in descriptions.values() if about is not None]
-                is_due = self._needs_baseline_now(all(map(has_gateway, responses)))
+                # A ``SqliteFSM`` that rejects calls cannot wait.
+                is_needed = 0 < rules_in_use(self._sessions) < SQLITE_CALLS
+                is_due = is_needed or all(about and about != NO_SESSIONS for about in responses)
             return self.require(Features(BASELINE)) if is_due else None
 
         return self._then(self.surveyor.survey(), evaluate)
-
-    def _needs_baseline_now(self, can_roll_back: bool) -> bool:
-        """Return whether an existing cluster need not wait, or must not because its ``SqliteFSM`` rejects calls."""
-        return can_roll_back or 0 < rules_in_use(self._sessions) < SQLITE_CALLS
 
     def settle(self, required: int) -> RaftFuture[None]:
         """Have the leader try to enable what is due, and the cluster version ``required``.

@@ -23,9 +23,9 @@ from .requests import describe_request
 PROBE_TIMEOUT = 1.0
 
 Description = Mapping[str, Any]
-"""What a member reports about itself. It is empty for a Go server, and for the previous release without a gateway."""
+"""What a member reports about itself. It is empty for a Go server."""
 
-NO_SESSIONS: Description = {"has_sessions": False, "has_gateway": False}
+NO_SESSIONS: Description = {"has_sessions": False}
 """The description of a member that runs its state machine without ``Sessions``, and therefore has no duties."""
 
 
@@ -117,11 +117,6 @@ def supported_features(about: Description) -> Features:
     )
 
 
-def has_gateway(about: Description) -> bool:
-    """Return whether a member runs as a ``Server`` or an ``App``. The description from a gateway omits the field."""
-    return bool(about and about.get("has_gateway", True))
-
-
 def has_class(about: Description, version: int) -> bool:
     """Return whether a member can load a state of this class version."""
     return _version(about, "min_class_version") <= version <= _version(about, "max_class_version")
@@ -176,18 +171,13 @@ class Surveyor:
         return self._internals.is_founder and not self._has_seen_older_release
 
     @property
-    def has_gateway(self) -> bool:
-        """Whether this server runs as a ``Server`` or an ``App``."""
-        return self._internals.has_gateway
-
-    @property
     def has_member_without_channel(self) -> bool:
         """Whether a member was last found unable to take part in a survey, as a Go server is."""
         return any(self._latest.get(member.id) == {} for member in self._internals.configuration.servers)
 
     def describe(self) -> dict[str, Any]:
         """Return this server's own description."""
-        return {**describe_features(self._fsm), "has_gateway": self.has_gateway}
+        return describe_features(self._fsm)
 
     def knows_all_members(self) -> bool:
         """Return whether every member has responded to a survey at least once."""

@@ -169,12 +169,6 @@ def test_dead_letters_beyond_a_page_are_listed_as_of_one_index(server, client, c
         client.queue("lock/0000").dead_letters().result()
 
 
-def test_a_member_of_the_previous_release_is_read_in_pages(server, client, capsys):
-    with relay(server, as_previous_release) as address, Client(address, follow=False) as reader:
-        assert [entry.key for entry in reader.list("key/").result()] == KEYS
-        assert [lock["name"] for lock in listed(capsys, address, "locks")] == [f"lock/{n}" for n in NAMES]
-
-
 def test_concurrent_listings_build_one_chunk_per_iteration_of_the_event_loop():
     events = []
 

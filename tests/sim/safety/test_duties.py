@@ -13,7 +13,6 @@ from pyraft import (
     EnqueueTimeoutError,
     Log,
     NotAppliedError,
-    NotDeliveredError,
     NotLeaderError,
     RaftShutdownError,
     Replicated,
@@ -27,7 +26,6 @@ from pyraft.server import Gateway
 from pyraft.store import commands, encode_call, extensions, read_answer
 from pyraft.store._duties import enabling
 from pyraft.store._duties.requests import describe_request
-from pyraft.store._encoding.codec import unpack
 from pyraft.store.versions import BASELINE, INITIAL_VERSION, MAX_VERSION
 from pyraft.testing import SimCluster
 
@@ -167,21 +165,8 @@ def test_a_leader_that_loses_its_quorum_rejects_the_commands_that_wait():
 
 
 @pytest.mark.usefixtures("upgraded_cluster", "short_hour")
-def test_without_gateways_the_version_stays_for_the_rollback_period():
-    """The previous release would accept version 7, but never resume a queue item."""
+def test_a_cluster_takes_the_baseline_version_at_once():
     with store_cluster() as cluster:
-        submit(cluster.leader(), extension=extensions.open_session(60))
-        submit(cluster.leader(), commands.add("a"), extensions.do())
-        cluster.run(HOUR - 1.5)
-        assert versions(cluster) == {INITIAL_VERSION}
-
-        cluster.run_until(lambda: versions(cluster) != {INITIAL_VERSION})
-        assert max(versions(cluster)) == MAX_VERSION
-
-
-@pytest.mark.usefixtures("upgraded_cluster", "short_hour")
-def test_gateways_take_the_previous_releases_version_at_once():
-    with store_cluster() as cluster, gateways(cluster.servers.values()):
         cluster.leader()
         cluster.run(HOUR - 1.5)
         assert versions(cluster) == {BASELINE}
@@ -263,7 +248,7 @@ def test_the_applications_handler_works_beside_a_gateway(is_handler_first):
                 set_handler()
             assert gateway.apply(commands.add("a")).result() == 1
             assert gateway.who(leader.id).result()["role"] == "leader"
-            # Once the previous release is ruled out, even a request that looks like pyraft's is the application's.
+            # Even a request that looks like pyraft's is the application's.
             assert other.raft.ask(leader.id, describe_request()).result() == b"pong"
         assert other.raft.ask(leader.id, b"ping").result() == b"pong"
         assert received == [describe_request(), b"ping"]
@@ -304,55 +289,3 @@ def test_a_gateway_runs_the_duties_of_hidden_sessions_while_the_server_runs(is_s
 def test_a_member_without_a_gateway_says_that_it_is_running():
     with store_cluster() as cluster, gateways([cluster.leader()]) as (gateway,):
         assert isinstance(gateway.who(follower(cluster).id).exception(), NoListenerError)
-
-
-def remove_channels(server):
-    """Make ``server`` reject pyraft's own channels, as the previous release does."""
-    node = server.raft._node
-    own = node.service_channels.duties, node.service_channels.gateway
-    node._receiver_of = lambda request, find=node._receiver_of: (
-        node.app_rpc if request.to.startswith(tuple(channel.prefix for channel in own)) else find(request)
-    )
-
-
-@pytest.mark.usefixtures("upgraded_cluster", "short_hour")
-def test_only_a_gateway_falls_back_to_the_applications_channel():
-    with store_cluster() as cluster:
-        leader, old, received = cluster.leader(), follower(cluster), []
-        remove_channels(old)
-        old.raft.answer_with(lambda request: received.append(request) or b"\x80")
-        cluster.run(HOUR + 2)
-        assert (received, versions(cluster)) == ([], {INITIAL_VERSION})
-
-        with gateways([leader]) as (gateway,):
-            gateway.who(old.id).result()
-            assert describe_request() in received
-            assert old.raft.ask(leader.id, describe_request()).result()
-            assert isinstance(old.raft.ask(leader.id, b"ping").exception(), NotDeliveredError)
-
-
-@pytest.mark.usefixtures("upgraded_cluster")
-@pytest.mark.parametrize("channel", ["gateway", "duties"])
-def test_closing_a_gateway_does_not_make_the_previous_release_look_unsupported(channel):
-    """A client does not retry ``UnsupportedProtocolError``, so a member that stops must not cause one."""
-    with store_cluster() as cluster, gateways([cluster.leader()]):
-        old, stopping = cluster.leader(), follower(cluster)
-        remove_channels(old)
-        with gateways([stopping]):
-            ask = getattr(RaftInternals(stopping.raft), f"ask_{channel}")
-            in_flight = ask(old.id, describe_request(), 1.0)
-
-        assert unpack(in_flight.result())["role"] == "leader"
-
-
-@pytest.mark.usefixtures("upgraded_cluster")
-def test_the_application_gets_no_request_that_the_previous_release_sends_to_a_closed_gateway():
-    with store_cluster() as cluster:
-        stopping, old, received = cluster.leader(), follower(cluster), []
-        stopping.raft.answer_with(lambda request: received.append(request) or b"pong")
-        with gateways([stopping]):
-            pass
-
-        assert isinstance(old.raft.ask(stopping.id, describe_request()).exception(), NotDeliveredError)
-        assert old.raft.ask(stopping.id, b"ping").result() == b"pong"
-        assert received == [b"ping"]

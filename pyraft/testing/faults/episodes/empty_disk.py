@@ -38,7 +38,7 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
     if gets_snapshot:
         _send_outdated_snapshot(stage, leader, victim)
     cluster.wipe(victim, joining=is_joining)
-    # Under the previous release, or a transport without application requests, only the catch-up target protects.
+    # Under hashicorp/raft, or a transport without application requests, only the catch-up target protects.
     victim._skips_admission = not is_known and cluster.scheduler.random("admissions").random() < 0.7
     if is_lost_first:
         stage.take_down(leader, rng.choice(TOTAL_OUTAGES))
