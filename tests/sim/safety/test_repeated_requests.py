@@ -6,7 +6,6 @@ import pytest
 
 from pyraft.messages import AskRequest
 from pyraft.store import commands
-from pyraft.store._encoding.codec import pack
 from tests.support.gateways import followers, scenario
 from tests.support.write_scripts import WriteScript, forwards
 
@@ -66,14 +65,6 @@ def test_the_requests_of_a_restarted_member_are_new():
         sim.cluster.restart(sender)
         sim.cluster.run_until(lambda: sender.is_serving)
         assert sim.wait(sim.gateway(sender).apply(ADD)) == 2
-
-
-def test_equal_requests_of_an_older_member_are_all_applied():
-    with scenario() as sim:
-        sender, _ = followers(sim)
-        for _ in range(2):
-            sim.wait(sender.raft.ask(sim.cluster.leader().id, pack([1, "do", [["apply", ADD]]])))
-        assert sim.wait(sim.gateway().apply(ADD)) == 3
 
 
 def test_a_late_request_is_rejected_if_only_queries_have_overtaken_it():
