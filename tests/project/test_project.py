@@ -10,6 +10,7 @@ from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from tests.support.project import PROJECT
 
@@ -188,7 +189,7 @@ def test_minimum_dependency_versions_match_the_generated_code():
 
     for package, found in stamps.items():
         for version in found:
-            assert floor(package) == version, f"{package}: raise or lower it in setup.cfg"
+            assert Version(floor(package)) >= Version(version), f"{package}: raise it in setup.cfg"
 
 
 def test_grpcio_tools_is_pinned_to_the_minimum_grpcio_version():

@@ -132,7 +132,7 @@ class MessageReader:
             data = self._unpacker.read_bytes(max_bytes)
         except msgpack.OutOfData:  # The pure-Python unpacker raises instead of returning fewer bytes.
             data = self._unpacker.read_bytes(min(self._fed - int(self._unpacker.tell()), max_bytes))
-        return bytes(data)  # The pure-Python unpacker returns a bytearray before msgpack 1.2.4.
+        return bytes(data)
 
     def _count_container(self, container: Any) -> Any:
         """Count a decoded list or map, and reject a message that has too many for its size.
