@@ -17,17 +17,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: # A test compares this list with `.ci/run --full --list`.
+        stage: # A test compares this list with `.ci/run --list`.
           - check
-          - quick-3.11
+          - quick
           - slow
           - power-loss
-          - lowest
-          - quick-3.12
-          - quick-3.13
-          - quick-3.14
-          - quick-3.15
-          - newest
           - adapters
           - simulator
     steps:
@@ -37,17 +31,12 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: actions/setup-go@v6
         if: matrix.stage == 'slow'
         with:
           go-version: stable
           cache-dependency-path: tests/e2e/interop/go/*/*.sum
-      - name: Install micromamba, with which .ci/run gets the other Pythons
-        uses: mamba-org/setup-micromamba@v3
-        with:
-          micromamba-version: 2.9.0-0
-          init-shell: none
       # The image already has Chromium, iproute2 and a C compiler.
       - name: Install the programs that the tests run
         if: matrix.stage == 'slow'
@@ -59,7 +48,7 @@ jobs:
       - name: Run .ci/run
         run: |
           set -o pipefail
-          .ci/run --full ${{ matrix.stage }} 2>&1 | tee "$RUNNER_TEMP/ci.log"
+          .ci/run ${{ matrix.stage }} 2>&1 | tee "$RUNNER_TEMP/ci.log"
       - name: Fail if .ci/run had to leave anything out
         run: if grep '^NOT tested' "$RUNNER_TEMP/ci.log"; then exit 1; fi
       - name: Keep failed seeds and disks

@@ -17,9 +17,6 @@ echo "$call" >>calls
 case $call in
 $FAILING) echo '1 failed in 0.1s'; exit 1 ;;
 git*) echo false ;;
-python*version_info*) echo 3.98 ;;
-python*sqlite_version*) echo 'Python 3.98.1: ' ;;
-'make env VENV='*) mkdir -p "${2#VENV=}/bin" && ln -s "$0" "${2#VENV=}/bin/python" ;;
 'make test'*) echo '1 passed in 0.1s' ;;
 'make simulate-each'*) printf 'seeds passed: %s\\n' '5 short core' '2 long service' ;;
 esac
@@ -31,7 +28,7 @@ PROGRAMS = (
     "haproxy",
     "ip",
     "make",
-    "micromamba",
+    "go",
     "nginx",
     "promtool",
     "python",
@@ -49,8 +46,6 @@ def run(project, *arguments, failing=""):
 @pytest.fixture
 def project(tmp_path):
     shutil.copytree(PROJECT / ".ci", tmp_path / ".ci")
-    classifiers = [f"    Programming Language :: Python :: 3.{minor}\n" for minor in (98, 99, 100)]
-    (tmp_path / "setup.cfg").write_text("".join(classifiers))
     folder = tmp_path / ".venv/bin"
     folder.mkdir(parents=True)
     for name in PROGRAMS:
@@ -62,20 +57,17 @@ def project(tmp_path):
     return tmp_path
 
 
-def test_the_hosted_workflow_has_every_stage_and_starts_with_the_oldest_python():
+def test_the_hosted_workflow_has_every_stage():
     job = yaml.safe_load((PROJECT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]
-    [python] = [step["with"]["python-version"] for step in job["steps"] if "setup-python" in str(step)]
-    stages = run(PROJECT, "--full", "--list").stdout.split()
 
-    assert job["strategy"]["matrix"]["stage"] == stages
-    assert next(stage for stage in stages if stage.startswith("quick-")) == f"quick-{python}"
+    assert job["strategy"]["matrix"]["stage"] == run(PROJECT, "--list").stdout.split()
 
 
 def test_an_unknown_stage_lists_the_names_and_runs_nothing(project):
-    done = run(project, "check", "quick")
+    done = run(project, "check", "fast")
 
     assert done.returncode == 2
-    assert "unknown stage 'quick'; use any of: check quick-3.98 slow" in done.stderr
+    assert "unknown stage 'fast'; use any of: check quick slow" in done.stderr
     assert not (project / "calls").exists()
 
 
@@ -91,46 +83,22 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
 
     assert done.returncode == 0
     assert re.findall(r"^(\S+) +\d+ s  ", done.stdout, re.MULTILINE) == stages
-    assert done.stdout.endswith("CPUs\n1 passed in 0.1s\n")
-    assert re.search(r"^slow .* Python 3\.98\.1: 1 passed", done.stdout, re.MULTILINE)
-    assert re.search(r"^simulator .* seeds passed: 5 short core, 2 long service$", done.stdout, re.MULTILINE)
-    assert len(whole) == len(stages) + 1  # The slow stage uses two interpreters.
+    assert len(whole) == len(stages)
     assert [stage for stage in stages if run(project, stage).returncode] == []
     assert sorted(targets()) == sorted(whole)
-
-
-@pytest.mark.parametrize("is_full", [False, True])
-def test_only_a_full_run_has_every_combination(project, is_full):
-    assert run(project, *["--full"] * is_full).returncode == 0
-    calls = (project / "calls").read_text()
-
-    quick = re.findall(r"^make test VENV=\S*venv(\S*) ARGS=-rfEs$", calls, re.MULTILINE)
-    assert quick == (["", "-3.99", "-3.100"] if is_full else ["", "-3.100"])
-    assert ("python=3.99" in calls) == is_full
-    assert ("not version_dependent" in calls) == ("make test-newest ARGS" in calls) != is_full
-    assert bool(re.search(r"^make test-slow VENV=\S*venv-3.100 ", calls, re.MULTILINE)) != is_full
-    assert ("make simulate-each simulate " in calls) == is_full
-    assert ".ci/run --full " in (PROJECT / ".github/workflows/ci.yml").read_text()
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
 @pytest.mark.parametrize(
     ("failing", "stage"),
     [
-        ("make env PYTHON=*", "check"),
+        ("make demo", "check"),
         ("make * check", "check"),
-        ("make test *", "quick-3.98"),
-        ("python * kubernetes-validate", "slow"),
+        ("make test *", "quick"),
         ("python * uwsgi", "slow"),
         ("make test-slow *", "slow"),
-        ("make test-newest ARGS*", "slow"),
         ("make simulate*", "simulator"),
         ("make power-loss *", "power-loss"),
-        ("make test-lowest *", "lowest"),
-        ("micromamba *=3.100", "slow"),
-        ("make env *venv-3.100 *", "slow"),
-        ("make test *venv-3.100 *", "quick-3.100"),
-        ("make test-newest *venv-3.100 *", "newest"),
         ("make integrations *", "adapters"),
     ],
 )
@@ -139,8 +107,6 @@ def test_a_failed_command_fails_the_run(project, failing, stage, is_alone):
 
     assert done.returncode == 1
     assert re.search(rf"^{stage} +\d+ s  FAILED.*\nFAILED after", done.stdout, re.MULTILINE)
-    if failing.startswith("make test"):
-        assert done.stdout.endswith("CPUs\n1 failed in 0.1s\n")
 
 
 @pytest.mark.parametrize("failing", ["", "python * --workload service *"])

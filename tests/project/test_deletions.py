@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import venv
 
 import pytest
 
@@ -26,15 +25,6 @@ def run(checkout, *command, **variables):
     return subprocess.run(command, cwd=checkout, env=environ, capture_output=True, text=True, timeout=120)
 
 
-def test_uv_finds_its_own_lock_free(checkout):
-    (uv := checkout / "uv").write_text(
-        f"#!{sys.executable}\nimport fcntl\nfcntl.flock(open('env/.lock', 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)\n"
-    )
-    uv.chmod(0o755)
-    done = run(checkout, "make", "env", "VENV=env", INSTALL_WITH_UV=str(uv))
-    assert done.returncode == 0, done.stderr
-
-
 def write(folder, *names):
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -51,7 +41,6 @@ def contents(folder):
         ("demo", "VENV", "theirs"),
         ("env", "VENV", "."),
         ("env", "VENV", ""),
-        ("test-lowest", "LOWEST_VENV", "theirs/broken"),
         ("integrations", "INTEGRATIONS_VENV", "theirs"),
     ],
 )
@@ -62,25 +51,9 @@ def test_directory_with_other_files_is_refused_and_unchanged(checkout, target, v
     assert contents(checkout) == before
 
 
-@pytest.mark.parametrize("is_marked", [True, False])
-def test_own_environment_is_repaired_and_keeps_other_files(checkout, is_marked):
-    tool = checkout / "tools/make_env.py"  # Installing pip would take seconds for each environment.
-    before, after = tool.read_text().split('"-m", "venv"')
-    tool.write_text(f'{before}"-m", "venv", "--without-pip"{after}')
-    home = checkout / "env"
-    if is_marked:
-        run(checkout, "make", "demo", VENV="env")  # Only the installation fails, because pip is missing.
-    else:
-        venv.create(home, symlinks=True)
-        write(home, ".lowest")
-    kept = "notes" if is_marked else "lib/notes"
-    write(home, kept)
-    for link in home.glob("bin/python*"):
-        link.unlink()
-        link.symlink_to("removed")
-    run(checkout, "make", "demo", VENV="env")
-    assert run(checkout, home / "bin/python", "-V").returncode == 0
-    assert (home / kept).exists()
+def test_an_old_python_is_refused_before_anything_is_created(checkout):
+    assert "needs Python 3.15" in run(checkout, "make", "demo", PYTHON="false").stderr
+    assert not (checkout / ".venv").exists()
 
 
 def test_clean_keeps_other_files(checkout):

@@ -20,8 +20,6 @@ def {name}(case): ...
 def {name}_with_a_longer_name(): ...
 @pytest.mark.slow
 def test_long(): ...
-@pytest.mark.version_dependent
-def test_on_each_python(): ...
 """
 
 
@@ -42,7 +40,7 @@ def collected(folder, *arguments):
 @pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 def test_the_slow_part_leaves_out_exactly_what_make_check_runs(tmp_path):
     (tmp_path / "pytest.ini").write_text(
-        "[pytest]\ntestpaths = tests\naddopts = --import-mode=importlib\nmarkers =\n slow\n version_dependent\n"
+        "[pytest]\ntestpaths = tests\naddopts = --import-mode=importlib\nmarkers =\n slow\n"
     )
     for entry in CONSISTENCY:
         path, _, name = entry.partition("::")
@@ -75,9 +73,3 @@ def test_the_parts_divide_the_tests(tmp_path):
     assert collect("--part=quick") == quick
     assert collect("--part=slow") == collect() - quick
     assert len(collect("--part=quick", "tests/other")) == 2
-
-    with (tmp_path / "tests/other/test_b.py").open("a") as file:
-        file.write("pytestmark = pytest.mark.version_dependent\n")
-    assert collect("--part=slow", "-m", "version_dependent", "-W", "ignore") == collect(
-        "tests/other", "-W", "ignore"
-    )

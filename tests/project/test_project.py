@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from configparser import ConfigParser
 from pathlib import Path
@@ -34,9 +33,8 @@ FORBIDDEN = {
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 
 
-@pytest.mark.parametrize("name", [".ci/run", "tools/make_env.sh"])
-def test_script_is_executable(name):
-    assert os.access(PROJECT / name, os.X_OK)
+def test_script_is_executable():
+    assert os.access(PROJECT / ".ci/run", os.X_OK)
 
 
 def test_license_file_matches_the_metadata():
@@ -69,109 +67,6 @@ def make(*arguments: str) -> str:
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
-
-
-def test_broken_python_is_skipped(tmp_path):
-    shim = program(tmp_path / "shims" / "python3.13", "echo 'python3.13: not installed' >&2; exit 127")
-    works = program(tmp_path / "bin" / "python3.13", 'test "$1" = -c || echo "$0 $*"')
-
-    made = make_env(tmp_path / "new", path=[shim.parent, works.parent])
-
-    assert made.stdout.strip() == f"{works} {PROJECT / 'tools/make_env.py'} {tmp_path / 'new'}"
-
-
-def test_newest_supported_python_is_preferred_except_for_the_lowest_dependency_versions(tmp_path):
-    versions = re.findall(r"Python :: (3\.\d+)", setup_cfg()["metadata"]["classifiers"])
-    versions.append("3.42")  # A release that does not exist yet.
-    pythons = [program(tmp_path / v / f"python{v}", 'test "$1" = -c || echo "$0 $*"') for v in versions]
-    path = [python.parent for python in pythons]
-
-    assert make_env(tmp_path / "new", path=path).stdout.startswith(f"{pythons[-1]} ")
-    assert make_env(tmp_path / "new", "", "lowest", path=path[::-1]).stdout.startswith(f"{pythons[0]} ")
-
-
-def test_missing_python_error_says_what_to_do(tmp_path):
-    shim = program(tmp_path / "shims" / "python3", "exit 127")
-
-    made = make_env(tmp_path / "new", path=[shim.parent])
-    named = make_env(tmp_path / "new", str(shim), path=[shim.parent])
-
-    assert made.returncode == named.returncode == 1
-    assert "make PYTHON=" in made.stderr
-    assert str(shim) in named.stderr
-    assert not (tmp_path / "new").exists()
-
-
-@pytest.fixture
-def with_pip(monkeypatch):
-    """Ignore the caller's choice of uv, which rejects a fake Python."""
-    monkeypatch.delenv("INSTALL_WITH_UV", raising=False)
-
-
-@pytest.mark.usefixtures("with_pip")
-def test_demo_installs_runtime_dependencies_and_default_installs_dev_extra(tmp_path):
-    """Uses a fake Python that only records the pip commands."""
-    script = 'case "$*" in *"pip install"*) echo "$*" >>"${0%/*}/../asked"; echo "Collecting this>=1";; esac'
-    program(tmp_path / "bin" / "python", script)
-    tool = [sys.executable, str(PROJECT / "tools" / "make_env.py"), str(tmp_path)]
-
-    first = subprocess.run([*tool, "demo"], capture_output=True, text=True, timeout=60, check=True)
-    again = subprocess.run([*tool, "demo"], capture_output=True, text=True, timeout=60, check=True)
-    subprocess.run(tool, capture_output=True, timeout=60, check=True)
-
-    demo, rest = (tmp_path / "asked").read_text().splitlines()
-    settings = setup_cfg()
-    needed = settings["options"]["install_requires"].split()
-    needed += settings["options.extras_require"]["server"].split()
-    assert demo.split()[-len(needed) :] == needed
-    assert rest.endswith(f"-e {PROJECT}[dev]")
-    assert "setup:   fetching this>=1" in first.stdout
-    assert again.stdout == ""
-
-
-@pytest.mark.usefixtures("with_pip")
-def test_lowest_environment_pins_every_runtime_dependency_to_its_minimum(tmp_path):
-    program(tmp_path / "bin" / "python", 'case "$*" in *"pip install"*) echo "$*" >"${0%/*}/../asked";; esac')
-    tool = [sys.executable, str(PROJECT / "tools" / "make_env.py"), str(tmp_path), "lowest"]
-
-    subprocess.run(tool, capture_output=True, timeout=60, check=True)
-
-    settings = setup_cfg()
-    needed = settings["options"]["install_requires"].split()
-    needed += settings["options.extras_require"]["server"].split()
-    pinned = {requirement.partition(",")[0].replace(">=", "==") for requirement in needed}
-    assert pinned <= set((tmp_path / "asked").read_text().split())
-
-
-@pytest.mark.usefixtures("with_pip")
-def test_failed_setup_shows_pip_output_and_is_retried(tmp_path):
-    program(
-        tmp_path / "bin" / "python",
-        'case "$*" in *"pip install"*) echo "ERROR: no such thing"; exit 1;; esac',
-    )
-    tool = [sys.executable, str(PROJECT / "tools" / "make_env.py"), str(tmp_path), "demo"]
-
-    for _ in range(2):
-        failed = subprocess.run(tool, capture_output=True, text=True, timeout=60)
-        assert failed.returncode == 1
-        assert "ERROR: no such thing" in failed.stderr
-
-
-def program(path: Path, script: str) -> Path:
-    path.parent.mkdir(parents=True)
-    path.write_text(f"#!/bin/sh\n{script}\n")
-    path.chmod(0o755)
-    return path
-
-
-def make_env(*arguments: str | Path, path: list[Path]) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        ["/bin/sh", str(PROJECT / "tools" / "make_env.sh"), *map(str, arguments)],
-        env={"PATH": os.pathsep.join(map(str, path))},
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
 
 
 # Dependencies

@@ -159,9 +159,6 @@ def selected_part(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    if config.option.markexpr == "version_dependent" and collection_path.match("test_*.py"):
-        # Every worker would otherwise import all test files.
-        return None if b"version_dependent" in collection_path.read_bytes() else True
     if selected_part(config) != "quick":
         return None
     path = collection_path.relative_to(config.rootpath).as_posix()
@@ -177,8 +174,7 @@ def part_of(item):
     # Compare whole names, as pytest does for `make check`. A test that only shared a prefix would run nowhere.
     file, function = item.nodeid.partition("::")[0], item.nodeid.partition("[")[0]
     is_listed = file in CONSISTENCY or function in CONSISTENCY
-    # CI runs `make check` on one Python only, and repeats the marked tests of the slow part on the newest.
-    return "consistency" if is_listed and not item.get_closest_marker("version_dependent") else "slow"
+    return "consistency" if is_listed else "slow"
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest must group the tests by their shared fixtures afterward.
