@@ -7,8 +7,6 @@ import pytest
 
 from tests.support.project import run_python
 
-pytestmark = pytest.mark.version_dependent
-
 PROGRAM = """
 import importlib, pkgutil, pyraft
 for module in pkgutil.walk_packages(pyraft.__path__, "pyraft."):

@@ -21,7 +21,6 @@ IDS = ("n1", "n2", "n3")
 SEEDS = 150
 
 
-@pytest.mark.version_dependent
 def test_generated_classes_have_the_same_outcomes_and_under_one_label_the_same_digest():
     command = [sys.executable, "-P", class_shapes.__file__, str(SEEDS)]
     earlier = json.loads(subprocess.check_output(command, env=environment(PYTHONPATH=str(code_of(PREVIOUS)))))

@@ -11,8 +11,6 @@ from pyraft.testing import check_release
 from tests.released.recorded_applications import APPLICATIONS
 from tests.support.recordings import refusal
 
-pytestmark = pytest.mark.version_dependent
-
 RECORDINGS = Path(__file__).parent / "data" / "recordings"
 
 

@@ -11,8 +11,6 @@ from tests.released.make_retry_data import KEYS, KINDS, member
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.ports import free_addresses
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.mark.parametrize("source", ["directory", "backup"])
 @pytest.mark.parametrize("kind", KINDS)

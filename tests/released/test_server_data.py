@@ -14,8 +14,6 @@ from tests.released.make_server_data import APPLICATIONS, ROUNDS, TIMEOUT, ZONES
 from tests.released.make_store_data import apply
 from tests.support.ports import free_addresses
 
-pytestmark = pytest.mark.version_dependent
-
 RELEASES = {
     **{
         path.name.partition(".")[0]: list(APPLICATIONS)

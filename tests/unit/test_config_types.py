@@ -10,8 +10,6 @@ import pytest
 from pyraft import Config, ReloadableConfig
 from tests.support.project import environment
 
-pytestmark = pytest.mark.version_dependent
-
 DURATIONS = [
     (kind, field)
     for kind in (Config, ReloadableConfig)

@@ -23,8 +23,6 @@ from tests.support.markdown import blocks_of
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
 
-pytestmark = pytest.mark.version_dependent
-
 
 @contextmanager
 def dev(folder):

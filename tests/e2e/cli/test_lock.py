@@ -103,7 +103,6 @@ def test_lock_loss_is_reported_even_if_the_child_exits_before_the_notification(s
         assert process.wait(WAIT_TIMEOUT) == 4
 
 
-@pytest.mark.version_dependent
 def test_ctrl_c_during_child_startup_stops_the_child(server, monkeypatch):
     started, popen = [], subprocess.Popen
 
@@ -190,7 +189,6 @@ def test_steps_of_a_script_do_not_outlive_the_lock(server, number, setup):
 
 @linux_only
 @pytest.mark.parametrize("setup", ["", "os.setsid()"], ids=["same group", "own session"])
-@pytest.mark.version_dependent
 def test_lock_is_held_until_a_step_has_finished_handling_sigterm(server, setup):
     step = f"""{setup}
 signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"terminating\\n"))
@@ -238,7 +236,6 @@ def test_missing_program_exits_with_127_even_if_a_path_entry_is_unusable(server,
         assert main(["lock", "--servers", server.clients, "path", "--", program]) == code
 
 
-@pytest.mark.version_dependent
 def test_ctrl_c_that_a_script_traps_does_not_release_the_lock_before_its_step_ends(server):
     """The terminal signals the script directly, and its exit code does not show that it was interrupted."""
     program = "trap 'exit 1' INT; read line; sleep 100 & echo step $! started; wait"

@@ -18,7 +18,6 @@ from tests.support.project import environment
 from tests.support.terminals import in_terminal
 
 pytestmark = [
-    pytest.mark.version_dependent,
     pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed"),
 ]
 beside_flock = pytest.mark.parametrize("environ", ["pyraft", "flock"], indirect=True)

@@ -9,8 +9,6 @@ from pyraft.transport import Tls
 from tests.support.authorities import Authority
 from tests.support.http_clusters import running
 
-pytestmark = pytest.mark.version_dependent
-
 NO_KEY_IDENTIFIERS = "subjectAltName=IP:127.0.0.1\nsubjectKeyIdentifier=none\nauthorityKeyIdentifier=none"
 
 

@@ -17,8 +17,6 @@ from tests.support.orders import Orders
 from tests.support.ports import free_ports
 from tests.support.serve_processes import Process, is_ready, settled
 
-pytestmark = pytest.mark.version_dependent
-
 OPTIONS = ["--fsm", "tests.support.orders:Orders", "--set", "snapshot_threshold=8"]
 OPTIONS += ["--set", "snapshot_interval=0.1", "--set", "trailing_logs=2"]
 

@@ -15,8 +15,6 @@ from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.doc_pages import BLOCKS
 from tests.support.http_clusters import agreed_leader, running
 
-pytestmark = pytest.mark.version_dependent
-
 (SOURCE,) = (b.code for b in BLOCKS if "keep-state-in-sqlite" in b.place and "class Notes" in b.code)
 PAGE = {"__name__": __name__}
 exec(SOURCE.partition("\nnotes = ")[0], PAGE)

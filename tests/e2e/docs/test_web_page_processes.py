@@ -87,7 +87,6 @@ eventually(lambda: not failure(5), "the worker has recovered")
 """
 
 
-@pytest.mark.version_dependent
 def test_worker_that_gevent_patches_after_a_preloading_fork_recovers_from_an_outage(site, tmp_path):
     pytest.importorskip("gevent")
     peer, clients = free_ports(2)

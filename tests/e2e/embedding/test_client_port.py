@@ -17,7 +17,7 @@ from tests.support.embedded import kill_all, starts
 from tests.support.ports import free_addresses
 from tests.support.tokens import SECRET
 
-pytestmark = [pytest.mark.version_dependent, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ UWSGI = shutil.which("uwsgi", path=os.path.dirname(sys.executable))  # It must b
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.version_dependent,
     pytest.mark.skipif(
         UWSGI is None, reason="uWSGI is not installed: pip install uwsgi (needs a C compiler)"
     ),

@@ -14,7 +14,7 @@ from tests.support.embedded import ROOT, STATE, Site, kill_all, pid_of, starts, 
 from tests.support.markdown import blocks_of
 from tests.support.tokens import write_secret
 
-pytestmark = [pytest.mark.version_dependent, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 EMBED = """
 import os, pyraft

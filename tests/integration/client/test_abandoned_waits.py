@@ -5,8 +5,6 @@ import pytest
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

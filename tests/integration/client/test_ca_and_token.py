@@ -15,8 +15,6 @@ from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.tokens import RIGHTS
 
-pytestmark = pytest.mark.version_dependent
-
 
 def ssl_context(file):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

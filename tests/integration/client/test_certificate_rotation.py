@@ -14,8 +14,6 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 
-pytestmark = pytest.mark.version_dependent
-
 FILES = ("cert.pem", "key.pem", "ca.pem")
 
 

@@ -10,8 +10,6 @@ from pyraft.client.recipes import expiry
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

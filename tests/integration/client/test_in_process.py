@@ -25,8 +25,6 @@ from tests.support.clusters import eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.version_dependent
-
 
 class Accounts(Replicated):
     def __init__(self):

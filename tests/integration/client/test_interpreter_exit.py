@@ -9,8 +9,6 @@ from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

@@ -11,8 +11,6 @@ from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.project import run_python
 
-pytestmark = pytest.mark.version_dependent
-
 CLIENT = """
 import pyraft.client.http.tls
 from pyraft import Client

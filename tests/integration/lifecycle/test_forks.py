@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.version_dependent, pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")]
+pytestmark = [pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")]
 
 PRELUDE = """
 import asyncio, multiprocessing, os, sys

@@ -47,7 +47,6 @@ sys.exit(7)
 RAFT, SERVER = 'Raft.open("data", fsm=Store(), **settings)', 'Server("data", clients=clients, **settings)'
 
 
-@pytest.mark.version_dependent
 @pytest.mark.parametrize(
     ("server", "wait", "output"),
     [

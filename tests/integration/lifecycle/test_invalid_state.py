@@ -50,8 +50,6 @@ from tests.support.clusters import (
 )
 from tests.support.threads import held_notify_thread
 
-pytestmark = pytest.mark.version_dependent
-
 
 def not_started(id="n1", transport=None, **changes):
     store = InmemStore()

@@ -11,8 +11,6 @@ import pytest
 
 from tests.support.certificates import make_tls
 
-pytestmark = pytest.mark.version_dependent
-
 RECORDER = """
 import sys, threading
 

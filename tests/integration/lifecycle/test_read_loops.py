@@ -8,8 +8,6 @@ import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, eventually, start_single_server
 
-pytestmark = pytest.mark.version_dependent
-
 READS = 2 * sys.getrecursionlimit()
 
 

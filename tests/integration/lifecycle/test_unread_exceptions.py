@@ -12,8 +12,6 @@ from pyraft import BatchingFSM
 from pyraft.testing import local_cluster
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, eventually
 
-pytestmark = pytest.mark.version_dependent
-
 WARNING_TEXT = "the exception was never retrieved"
 
 

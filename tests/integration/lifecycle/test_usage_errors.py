@@ -16,8 +16,6 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 from tests.support.project import environment
 
-pytestmark = pytest.mark.version_dependent
-
 
 def open_alone(folder, **options):
     usual = {

@@ -11,8 +11,6 @@ from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, config
 
-pytestmark = pytest.mark.version_dependent
-
 N1 = ServerInfo("n1", "n1:1")
 
 

@@ -8,8 +8,6 @@ from pyraft import WouldDeadlockError
 from pyraft.server import Server
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.fixture
 def server(tmp_path):

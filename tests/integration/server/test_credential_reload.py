@@ -25,8 +25,6 @@ from tests.support.tokens import (
     replace_text,
 )
 
-pytestmark = pytest.mark.version_dependent
-
 
 def status(server, token):
     return send_http(server, "GET", "/v1/keys", Authorization=f"Bearer {token}").status

@@ -15,8 +15,6 @@ from tests.support.gateways import followers, report_old_version
 from tests.support.http_clusters import running
 from tests.support.shop import CAVIAR, TEA, CompatibleShopV2, Shop, ShopV2, TooExpensiveError
 
-pytestmark = pytest.mark.version_dependent
-
 
 @contextmanager
 def deployment():

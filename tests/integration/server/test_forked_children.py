@@ -9,7 +9,6 @@ import pytest
 from tests.support.ports import free_ports
 
 pytestmark = [
-    pytest.mark.version_dependent,
     pytest.mark.slow,
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
 ]

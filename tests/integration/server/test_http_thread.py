@@ -14,8 +14,6 @@ from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 
-pytestmark = pytest.mark.version_dependent
-
 PATCHED_SOCKETS = """
 from gevent import monkey
 monkey.patch_all(thread=False, queue=False)

@@ -16,8 +16,6 @@ from pyraft.store._keys.table import Cells
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import any_follower, running, send_http
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.fixture
 def server(servers):

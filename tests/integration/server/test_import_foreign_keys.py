@@ -15,8 +15,6 @@ from pyraft.store import SqliteFSM
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import agreed_leader, running
 
-pytestmark = pytest.mark.version_dependent
-
 ORPHAN = "INSERT INTO comments (rowid, post) VALUES (41, 7)"
 
 

@@ -12,7 +12,7 @@ from tests.support.clusters import eventually
 from tests.support.http_clusters import agreed_leader, any_follower, send_http
 from tests.support.prices import SqlCents, SqlEuros, call, cli, deployed
 
-pytestmark = [pytest.mark.version_dependent, pytest.mark.slow, pytest.mark.usefixtures("patient_probes")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes")]
 
 
 class OnlyCents(SqlCents, version=2, previous=None):

@@ -24,8 +24,6 @@ from tests.support.orders import Orders
 from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
 
-pytestmark = pytest.mark.version_dependent
-
 # Like opentelemetry-instrument, this patches the libraries before pyraft is imported.
 PROGRAM = """
 from opentelemetry.instrumentation.grpc import GrpcInstrumentorClient, GrpcInstrumentorServer

@@ -35,8 +35,6 @@ from tests.support.edits import with_same_effect
 from tests.support.gateways import followers
 from tests.support.simulated import QUICK
 
-pytestmark = pytest.mark.version_dependent
-
 Color, Mode = Enum("Color", "RED BLUE"), Flag("Mode", "READ WRITE")
 Item = make_dataclass("Item", ["id", ("color", Color, field(default=Color.BLUE))], frozen=True)
 Tag = make_dataclass("Tag", ["text"])

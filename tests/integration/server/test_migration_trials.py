@@ -12,8 +12,6 @@ from tests.support.deployments import Deployment
 from tests.support.gateways import followers
 from tests.support.http_clusters import running, send_http
 
-pytestmark = pytest.mark.version_dependent
-
 
 class Texts(Replicated):
     def __init__(self):

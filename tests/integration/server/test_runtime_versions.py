@@ -14,8 +14,6 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.version_dependent
-
 PYTHON, SQLITE = platform.python_version(), sqlite3.sqlite_version
 
 

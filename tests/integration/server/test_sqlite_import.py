@@ -21,8 +21,6 @@ from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, even
 from tests.support.http_clusters import running
 from tests.support.orders import Orders
 
-pytestmark = pytest.mark.version_dependent
-
 ITEMS = ["in the file", "in the WAL"]
 
 

@@ -16,8 +16,6 @@ from pyraft.store._encoding.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses
 
-pytestmark = pytest.mark.version_dependent
-
 
 class Sql(SqliteFSM):
     def __init__(self):

@@ -12,8 +12,6 @@ from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import agreed_leader
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.fixture
 def servers(tmp_path):

@@ -18,8 +18,6 @@ from pyraft.store.domain.replicated import UpdateNeededError
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.version_dependent
-
 
 class Status(Enum):
     OPEN = 1

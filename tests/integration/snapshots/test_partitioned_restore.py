@@ -6,7 +6,7 @@ from pyraft import NotLeaderError
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, eventually
 from tests.support.orders import Orders
 
-pytestmark = [pytest.mark.slow, pytest.mark.version_dependent]
+pytestmark = pytest.mark.slow
 
 
 def order(leader, item):

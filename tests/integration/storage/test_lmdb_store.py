@@ -580,7 +580,6 @@ def test_rejected_open_releases_lock(filled):
     assert out == "500\n"
 
 
-@pytest.mark.version_dependent
 def test_forked_child_cannot_use_store(path):
     out = run(
         """
@@ -870,7 +869,6 @@ def test_directory_entries_left_by_killed_process_are_synced(filled, monkeypatch
     assert filled in synced
 
 
-@pytest.mark.version_dependent
 def test_signal_between_commit_and_publish_blocks_writes(path, monkeypatch):
     store = LMDBStore(path)
 
@@ -1280,7 +1278,6 @@ def test_failed_journal_write_blocks_further_writes(path, monkeypatch, error, ki
     store.close()
 
 
-@pytest.mark.version_dependent
 def test_signal_after_journal_write_blocks_further_writes(path, monkeypatch):
     store = LMDBStore(path)
     write = store._journal._write

@@ -16,8 +16,6 @@ from tests.support.authorities import Authority
 from tests.support.certificates import make_tls
 from tests.support.clusters import Cluster, eventually
 
-pytestmark = pytest.mark.version_dependent
-
 FILES = ("cert.pem", "key.pem", "ca.pem")
 DAY = 24 * 60 * 60
 

@@ -253,7 +253,6 @@ os._exit(0)
 """
 
 
-@pytest.mark.version_dependent
 def test_a_forked_child_holds_neither_the_port_nor_the_connections_of_a_dead_parent():
     command, pipe = [sys.executable, "-c", CRASH_AFTER_FORK], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0, env=environment()) as parent:

@@ -9,7 +9,6 @@ import pytest
 from tests.support.ports import free_ports
 
 pytestmark = [
-    pytest.mark.version_dependent,
     pytest.mark.skipif(sys.platform != "linux", reason="needs fork and a second loopback address"),
 ]
 

@@ -14,8 +14,6 @@ from tests.support.certificates import _openssl
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.version_dependent
-
 
 @pytest.fixture(params=["pkey", "ec"], ids=["PKCS8", "traditional"])
 def files(request, tmp_path):

@@ -21,8 +21,6 @@ from tests.support.rpcs import GRANTED, VOTE, Answering, append, snapshot
 from tests.support.signals import signal_stream
 from tests.support.threads import in_thread
 
-pytestmark = pytest.mark.version_dependent
-
 TIMEOUT = 0.2  # seconds; many times the interval between signals
 TTL = 4.0
 each_transport = pytest.mark.parametrize("kind", [TcpTransport, GrpcTransport, DualTransport])

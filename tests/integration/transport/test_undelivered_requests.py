@@ -17,8 +17,6 @@ from pyraft.transport._tcp.exit_probe import ExitProbe
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.rpcs import VOTE, Answering
 
-pytestmark = pytest.mark.version_dependent
-
 
 def assert_not_delivered(make, address):
     transport = make(Answering())

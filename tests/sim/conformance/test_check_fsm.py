@@ -26,8 +26,6 @@ from pyraft.testing.conformance.common import describe
 from pyraft.testing.sim_kv import encode_command
 from tests.support.sums import COMMANDS, Sums
 
-pytestmark = pytest.mark.version_dependent
-
 # Import the module by its full name, because the package exports a function of the same name.
 checks = importlib.import_module("pyraft.testing.check_fsm")
 

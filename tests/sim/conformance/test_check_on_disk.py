@@ -10,8 +10,6 @@ from pyraft import FSMSnapshot, OnDiskFSM
 from pyraft.store import Sessions, SqliteFSM
 from pyraft.testing import check_fsm
 
-pytestmark = pytest.mark.version_dependent
-
 COMMANDS = [b"a", b"b", b"a"]
 
 

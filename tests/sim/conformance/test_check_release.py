@@ -123,7 +123,6 @@ KINDS = {
 }
 
 
-@pytest.mark.version_dependent
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_kind_passes_unchanged_and_fails_after_an_edit(kind, tmp_path):
     original, changed, calls = KINDS[kind]

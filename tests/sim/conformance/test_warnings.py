@@ -88,7 +88,6 @@ def test_correct_components(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.version_dependent
 @pytest.mark.parametrize("options", [[], ["-W", "error"]], ids=["default", "error"])
 def test_summary_has_each_warning_once_at_the_line_of_the_check(tmp_path, options):
     (tmp_path / "test_app.py").write_text(USER_TESTS)

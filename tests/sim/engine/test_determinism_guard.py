@@ -25,8 +25,6 @@ from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.tasks import SimTask
 from pyraft.testing.sim_kv import encode_command
 
-pytestmark = pytest.mark.version_dependent
-
 HERE = Path(__file__).name
 OUTSIDE = queue.SimpleQueue(), queue.Queue(), threading.Lock(), threading.Event()
 

@@ -13,7 +13,6 @@ from pyraft.testing.sim.tasks import SimulationError
 from pyraft.testing.sim_kv import encode_command
 
 pytestmark = [
-    pytest.mark.version_dependent,
     pytest.mark.skipif(sys.gettrace() is not None, reason="tasks run on threads while a tracer is active"),
 ]
 

@@ -484,7 +484,6 @@ def test_no_key_runs_twice_within_the_limit_and_members_agree(seed, monkeypatch)
     assert SITUATIONS - simulate(JournalCluster, seed).keys() == set()
 
 
-@pytest.mark.version_dependent
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 def test_no_key_of_a_sqlite_fsm_runs_twice_within_the_limit_and_members_agree(seed, monkeypatch):
     monkeypatch.setattr(keys, "MAX_KEYS", MAX_KEYS)

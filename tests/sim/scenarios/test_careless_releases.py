@@ -11,8 +11,6 @@ from pyraft.testing.releases.careless import CarelessCluster
 from pyraft.testing.releases.edits import EDITS, Code, draw_call
 from pyraft.testing.scenario import FaultSpec, Scenario, draw_scenario, run_scenario
 
-pytestmark = pytest.mark.version_dependent
-
 OLD = Code(is_sqlite=False)
 SECOND = OLD._replace(previous=OLD, has_migrate=True)
 

@@ -18,8 +18,6 @@ from pyraft.store.versions import MAX_VERSION, raise_version
 from tests.support.class_shapes import load
 from tests.unit.store.logs import state_of
 
-pytestmark = pytest.mark.version_dependent
-
 SOURCE = """
 from pyraft import Replicated, command, query
 FEE = 1

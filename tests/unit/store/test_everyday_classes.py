@@ -10,8 +10,6 @@ from pyraft import ConfigError
 from pyraft.fsm import capabilities_of
 from tests.support.class_shapes import define, steps, used
 
-pytestmark = pytest.mark.version_dependent
-
 COUNTER = (
     "from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram\nR = CollectorRegistry()"
 )

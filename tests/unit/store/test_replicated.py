@@ -26,8 +26,6 @@ from pyraft.testing import SimCluster, check_fsm
 from tests.support.ports import free_addresses
 from tests.unit.store.logs import state_of
 
-pytestmark = pytest.mark.version_dependent
-
 
 class Accounts(Replicated):
     def __init__(self):

@@ -9,8 +9,6 @@ from textwrap import indent
 
 import pytest
 
-pytestmark = pytest.mark.version_dependent
-
 HEADER = """
 import functools, types, typing
 import pyraft

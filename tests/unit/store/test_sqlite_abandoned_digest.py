@@ -10,8 +10,6 @@ from pyraft import RaftError
 from pyraft.fsm import on_digest_write
 from pyraft.store import SqliteFSM
 
-pytestmark = pytest.mark.version_dependent
-
 
 class Ledger(SqliteFSM):
     schema = """

@@ -8,8 +8,6 @@ import pytest
 from pyraft import ConfigError, command
 from pyraft.store import SqliteFSM
 
-pytestmark = pytest.mark.version_dependent
-
 HEADER = ("application_id", "default_cache_size", "schema_version", "user_version", "page_count")
 COMMIT_IF_OPEN = "COMMIT TRANSACTION"  # A reader has no transaction to commit.
 

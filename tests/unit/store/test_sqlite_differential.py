@@ -19,8 +19,6 @@ from pyraft import Log
 from pyraft.fsm import capture_digest
 from pyraft.store import SqliteFSM
 
-pytestmark = pytest.mark.version_dependent
-
 SEEDS = range(int(os.environ.get("SQLITE_SEEDS", "12")))
 TABLES = ["t0", "t1", "t2", "t3"]
 COLUMNS = "id, parent, data_version, body"  # The full-text module runs a pragma named data_version.

@@ -25,8 +25,6 @@ from pyraft.store.sqlite import database, files
 from pyraft.store.sqlite.offline import read_stopped
 from pyraft.store.versions import MAX_VERSION, raise_version
 
-pytestmark = pytest.mark.version_dependent
-
 
 class Script(SqliteFSM):
     """A state machine whose commands are SQL statements, separated by `` ;; ``."""

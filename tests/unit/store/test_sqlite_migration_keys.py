@@ -13,8 +13,6 @@ from pyraft.store import SqliteFSM
 from pyraft.store.versions import NARROW_KEY_CHECKS
 from tests.support.sqlite_members import Member
 
-pytestmark = pytest.mark.version_dependent
-
 SEEDS = range(int(os.environ.get("SQLITE_SEEDS", "12")))
 FAILED = "check of foreign keys after the migration failed"
 SCHEMA = """

@@ -13,8 +13,6 @@ from pyraft.store import SqliteFSM, encode_call
 from tests.support.class_shapes import DEFINITIONS, load
 from tests.support.sqlite_members import Member
 
-pytestmark = pytest.mark.version_dependent
-
 CLASS = """
 from pyraft.store import SqliteFSM
 

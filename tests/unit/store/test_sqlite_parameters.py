@@ -14,8 +14,6 @@ from pyraft.store import SqliteFSM
 from pyraft.store.versions import BINDING_ERRORS
 from tests.support.sqlite_members import Member
 
-pytestmark = pytest.mark.version_dependent
-
 SEEDS = range(int(os.environ.get("SQLITE_SEEDS", "12")))
 BAD = {
     "large": 2**64,

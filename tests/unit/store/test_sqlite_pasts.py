@@ -19,8 +19,6 @@ from pyraft.store.domain.class_versions import try_migration
 from pyraft.store.versions import BINDING_ERRORS, INITIAL_VERSION, WITHOUT_SESSIONS, raise_version
 from tests.support.sqlite_members import Member
 
-pytestmark = pytest.mark.version_dependent
-
 # In seed 77, an entry edits the statistics, fails to change the schema, and then loses its transaction.
 SEEDS = sorted({*range(int(os.environ.get("SQLITE_SEEDS", "12"))), 77})
 SCHEMA = """

@@ -93,7 +93,6 @@ def test_only_neighboring_steps_of_a_rotation_trust_each_other():
         assert trusted == [abs(first - second) <= 1 for second in range(4)]
 
 
-@pytest.mark.version_dependent
 def test_a_strict_client_accepts_the_listed_hosts_and_nothing_expires(tmp_path):
     tls = Tls.from_secret(SECRET, hosts=["db1.example.", "[::1]", "0.0.0.0", "bücher.example", "no host"])
     (tmp_path / "pem").write_bytes(tls.certificate + tls.private_key)
