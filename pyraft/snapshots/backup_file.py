@@ -39,7 +39,8 @@ _UNFINISHED = ".unfinished"
 _COMPRESSED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 """The magic bytes of gzip, bzip2, xz and zstd files."""
 
-type Source = "str | os.PathLike[str] | BinaryIO"
+type Source = str | os.PathLike[str] | BinaryIO
+"""The path of a backup, or a binary file."""
 
 
 def check_backup(source: Source, check: Callable[[], None] = lambda: None) -> SnapshotMeta:

@@ -54,8 +54,7 @@ def test_the_slow_part_leaves_out_exactly_what_make_check_runs(tmp_path):
     checked, slow = collected(tmp_path, *shlex.split(arguments)), collected(tmp_path, "--part=slow")
 
     assert checked | slow == collected(tmp_path)
-    whole_files = [entry for entry in CONSISTENCY if "::" not in entry]
-    assert checked & slow == {f"{path}::test_on_each_python" for path in whole_files}
+    assert not checked & slow
     assert not [entry for entry in CONSISTENCY if entry.startswith(QUICK)]
 
 

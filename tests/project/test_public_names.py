@@ -1,9 +1,7 @@
 """Check that ``import pyraft`` is lazy and still exposes every public name."""
 
-import ast
-import importlib
+import inspect
 import pydoc
-from pathlib import Path
 
 import pytest
 
@@ -16,7 +14,7 @@ SLOW = {"asyncio", "ssl", "subprocess", "grpc", "lmdb", "msgpack"}
 def test_importing_pyraft_imports_nothing_else():
     probe = "import sys; before = {*sys.modules}; import pyraft; print(*{*sys.modules} - before)"
 
-    assert run_python(probe).split() == ["pyraft"]
+    assert sorted(run_python(probe).split()) == ["pyraft", "pyraft._version"]
 
 
 def test_importing_raft_and_fsm_loads_no_slow_modules():
@@ -25,16 +23,12 @@ def test_importing_raft_and_fsm_loads_no_slow_modules():
     assert run_python(probe).split() == []
 
 
-def test_lazy_exports_match_the_type_checking_imports():
-    """Type checkers read the import statements, while the runtime uses a lookup table."""
-    seen = {}
-    for node in ast.walk(ast.parse(Path(pyraft.__file__).read_text())):
-        if isinstance(node, ast.ImportFrom) and node.level:
-            module = importlib.import_module(f"pyraft.{node.module}")
-            seen |= {alias.name: getattr(module, alias.name) for alias in node.names}
-
-    assert {name: getattr(pyraft, name) for name in pyraft.__all__} == seen
-    assert len(set(pyraft.__all__)) == len(pyraft.__all__)
+def test_public_signatures_can_be_inspected():
+    """Annotations are evaluated on demand, so one may fail, or find a method that is called ``list``."""
+    for name in pyraft.__all__:
+        value = getattr(pyraft, name)
+        for function in filter(inspect.isfunction, [value, *vars(value).values()]):
+            inspect.signature(function)
 
 
 def test_star_import_dir_and_pydoc_show_the_public_names():

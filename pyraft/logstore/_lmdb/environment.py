@@ -43,7 +43,7 @@ _DEAD_READER_CHECK_INTERVAL = 64
 A check is cheap, but may wait 5 ms for the GIL.
 """
 
-type Transaction = "lmdb.Transaction[bytes]"
+type Transaction = lmdb.Transaction[bytes]
 
 
 class Environment:

@@ -26,7 +26,7 @@ from pyraft.server import Gateway
 from pyraft.store import commands, encode_call, extensions, read_answer
 from pyraft.store._duties import enabling
 from pyraft.store._duties.requests import describe_request
-from pyraft.store.versions import BASELINE, INITIAL_VERSION, MAX_VERSION
+from pyraft.store.versions import BASELINE, MAX_VERSION
 from pyraft.testing import SimCluster
 
 HOUR = 4.0
@@ -182,7 +182,7 @@ def test_a_leader_whose_state_is_wrong_raises_no_version():
         refusal, last = RaftInternals(leader.raft).refusal, leader.raft.last_index
         refusal.set_replay("a result has changed")
         cluster.run(2 * HOUR)
-        assert (versions(cluster), leader.raft.last_index) == ({INITIAL_VERSION}, last)
+        assert (versions(cluster), leader.raft.last_index) == ({BASELINE}, last)
 
         refusal.set_replay("")
         cluster.run_until(lambda: versions(cluster) == {MAX_VERSION})
