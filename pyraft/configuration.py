@@ -36,7 +36,7 @@ class Suffrage(IntEnum):
     """Reserved by the hashicorp/raft format and treated like NONVOTER."""
 
 
-_VOTER = Suffrage.VOTER  # read for every RPC response; an enum lookup takes 0.3 µs on Python 3.11
+_VOTER = Suffrage.VOTER  # read for every RPC response
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,7 +117,7 @@ def _sign(
     builder = builder.subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject)]))
     builder = builder.public_key(key).serial_number(x509.random_serial_number())
     builder = builder.not_valid_before(_VALID_FROM).not_valid_after(_VALID_UNTIL)
-    identifiers = (  # Strict verifiers, such as the default one of Python 3.13, require them.
+    identifiers = (  # Strict verifiers, such as Python's default one, require them.
         x509.SubjectKeyIdentifier.from_public_key(key),
         x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()),
     )

@@ -82,8 +82,7 @@ def _innermost(fsm: FSM) -> FSM:
 def _has_state(fsm: FSM) -> bool:
     """Return whether the FSM has instance attributes. A stateless FSM can safely be reused.
 
-    Call this only when needed: on Python 3.11, accessing ``__dict__`` slows down later attribute access on
-    the object.
+    Call this only when needed: accessing ``__dict__`` can slow down later attribute access on the object.
     """
     return bool(vars(fsm)) if hasattr(fsm, "__dict__") else True
 

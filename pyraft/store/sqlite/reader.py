@@ -17,7 +17,7 @@ from .files import shared_descriptors
 
 def read_only_uri(path: Path) -> str:
     """Return the URI that opens the database at ``path`` for reading only."""
-    # On Python 3.14, Path.as_uri() imports modules, which a server's threads must not do.
+    # Path.as_uri() imports modules, which a server's threads must not do.
     return f"file://{quote(bytes(path))}?mode=ro"
 
 
@@ -151,7 +151,7 @@ class Reader(sqlite3.Connection):
                 super().close()
 
     def __del__(self) -> None:
-        # Callers need not close a reader, so this avoids the ResourceWarning of Python 3.13.
+        # Callers need not close a reader, so this avoids a ResourceWarning.
         if not self._is_closed:
             self.close()
 

@@ -70,7 +70,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> asyncio.Handle:
-        # From Python 3.14, the inherited method creates a real lock. Simulated threads never run in parallel.
+        # The inherited method creates a real lock. Simulated threads never run in parallel.
         handle = self.call_soon(callback, *args, context=context)
         self._write_to_self()
         return handle
