@@ -241,7 +241,7 @@ class ClusterVersions:
         if not is_leader:  # Only a leader's surveys would notice that a member has been rolled back.
             self._supported_since = inf
         is_low = self.current < BASELINE and not self.surveyor.has_member_without_channel
-        is_urgent = is_new or is_low
+        is_urgent = is_new or (is_low and self._needs_baseline_now(True))
         if now >= self._polled_at + (RETRY_SECONDS if is_urgent else _POLL_SECONDS):
             if is_leader and self.current < MAX_VERSION:
                 self._polled_at = now
@@ -275,12 +275,14 @@ class ClusterVersions:
                 is_due = self.relies_on_sessions or is_machine(self._sessions.fsm)
             else:
                 responses = [about for about in descriptions.values() if about is not None]
-                # A ``SqliteFSM`` that rejects calls cannot wait.
-                is_needed = 0 < rules_in_use(self._sessions) < SQLITE_CALLS
-                is_due = is_needed or all(about and about != NO_SESSIONS for about in responses)
+                is_due = self._needs_baseline_now(all(about and about != NO_SESSIONS for about in responses))
             return self.require(Features(BASELINE)) if is_due else None
 
         return self._then(self.surveyor.survey(), evaluate)
+
+    def _needs_baseline_now(self, all_have_duties: bool) -> bool:
+        """Return whether an existing cluster need not wait, or must not because its ``SqliteFSM`` rejects calls."""
+        return all_have_duties or 0 < rules_in_use(self._sessions) < SQLITE_CALLS
 
     def settle(self, required: int) -> RaftFuture[None]:
         """Have the leader try to enable what is due, and the cluster version ``required``.

@@ -76,7 +76,7 @@ def test_own_and_inherited_names_of_the_base_class_stay_reserved(root, mark):
         name
         for base in root.__mro__
         for name, value in vars(base).items()
-        if isinstance(value, FunctionType | property)
+        if isinstance(value, FunctionType | property) and not name.startswith("__annotate")
     }
     assert {"apply", "snapshot", "restore", "is_fatal"} <= names
     if root is Replicated:  # Verification never calls a subclass's digest.

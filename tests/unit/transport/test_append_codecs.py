@@ -3,6 +3,7 @@
 import dataclasses
 import itertools
 import random
+from collections.abc import Sequence
 
 import msgpack
 import pytest
@@ -43,11 +44,11 @@ def entry(rng):
 def messages(kind):
     rng = random.Random(0)
     by_type = {
-        "RpcHeader": header,
-        "int": number,
-        "bytes": blob,
-        "bool": lambda rng: rng.random() < 0.5,
-        "Sequence[Log]": lambda rng: [entry(rng) for _ in range(rng.randrange(3))],
+        RpcHeader: header,
+        int: number,
+        bytes: blob,
+        bool: lambda rng: rng.random() < 0.5,
+        Sequence[Log]: lambda rng: [entry(rng) for _ in range(rng.randrange(3))],
     }
     for _ in range(500):
         fields = {field.name: by_type[field.type](rng) for field in dataclasses.fields(kind)}
