@@ -17,6 +17,9 @@ if IS_UNIX:
 WAITING_FILE = "pyraft.waiting"
 FOUNDED = "founded"
 """The file's last content if the member has founded the cluster. Any other text is the reason why it has not."""
+CATCHING_UP = "the cluster already exists, and the member is catching up with it"
+JOINING = "a cluster has contacted the member, which is now joining it"
+"""The two reasons that mean that a cluster exists. The command compares them, so they must not change."""
 POLL_SECONDS = 0.25
 """The interval at which the member tests the lock."""
 

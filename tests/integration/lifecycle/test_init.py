@@ -2,8 +2,10 @@
 
 import fcntl
 import os
+import time
 from contextlib import ExitStack
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 
@@ -60,8 +62,8 @@ def wait_until_it_asks(raft):
     wait_for_problem(raft, "very first start")
 
 
-def refusal(capsys, directory, *options):
-    pyraft("init", directory, *options, code=1)
+def refusal(capsys, directory, *options, code=3):
+    pyraft("init", directory, *options, code=code)
     return capsys.readouterr().err
 
 
@@ -101,10 +103,11 @@ def test_one_command_founds_the_cluster_and_lost_disks_do_not(tmp_path, start, c
     for raft in servers:
         raft.read_index(WAIT_TIMEOUT).result()
     assert not list(tmp_path.glob(f"disk/*/{WAITING_FILE}"))
-    assert "no member is waiting" in refusal(capsys, home)
+    assert "already has a cluster" in refusal(capsys, home, "--timeout", "0.1", code=1)
 
     for raft in servers:
         raft.shutdown().result(WAIT_TIMEOUT)
+    assert "is not running" in refusal(capsys, home, "--timeout", "0.1")
     for raft in [start(id, members, "not mounted") for id in members]:
         wait_until_it_asks(raft)
         assert not raft.status().last_index
@@ -117,10 +120,28 @@ def test_command_is_quoted_and_absolute(tmp_path, monkeypatch):
         wait_for_problem(raft, f"`pyraft init '{tmp_path.resolve()}/my data'`")
 
 
-def test_command_before_the_start_creates_nothing(tmp_path, capsys):
+def test_command_before_the_start_creates_nothing(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("pyraft.cli.init._START_SECONDS", 0.1)
     for directory in tmp_path, tmp_path / "missing":
         assert "Start all members first" in refusal(capsys, directory)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+def test_command_waits_for_a_member_that_is_starting(tmp_path, start, monkeypatch, was_killed):
+    home, started = tmp_path / "disk" / "n1", []
+    if was_killed:
+        home.mkdir(parents=True)
+        (home / WAITING_FILE).touch()
+
+    def start_at_the_first_pause(seconds):
+        started[:] = started or [start("n1", addresses(1))]
+        time.sleep(seconds)
+
+    clock = SimpleNamespace(**vars(time) | {"sleep": start_at_the_first_pause})
+    monkeypatch.setattr("pyraft.cli.init.time", clock)
+    pyraft("init", home)
+    started[0].read_index(WAIT_TIMEOUT).result()
 
 
 def test_lock_from_before_the_start_permits_nothing(tmp_path, start, capsys):
@@ -163,6 +184,7 @@ def test_failed_command_names_a_different_secret(tmp_path, capsys):
             stack.enter_context(
                 Raft.open(tmp_path / id, id=id, fsm=Store(), bootstrap=members, transport=transport)
             )
+        eventually((tmp_path / "n1" / WAITING_FILE).exists, "the member waits")
         eventually(
             lambda: "different secrets" in refusal(capsys, tmp_path / "n1", "--timeout", "0.2"),
             "the command says why",
