@@ -7,6 +7,7 @@ from typing import Any
 
 from .._encoding.sql_text import quote
 from ..domain.class_body import changed_through_class
+from ..domain.counters import outside_counters
 from ..domain.mutability import is_modified, is_sequence_source
 from ..domain.writes import changes_container
 
@@ -16,7 +17,7 @@ REMEDY = "keep it in a table that the schema or a migration creates"
 def changed_attributes(fsm: Any) -> dict[str, str]:
     """Describe, by name, the attributes of one class version that its commands evidently change."""
     writes = fsm.__pyraft_schema__.writes
-    found = changed_through_class(writes)
+    found = outside_counters(fsm.__pyraft_schema__) | changed_through_class(writes)
     for place in {*writes.assigned, *writes.modified, *writes.calls}:
         value, called = getattr_static(fsm, place.name, None), writes.calls.get(place, ())
         if place.owner is not None or place.name == "db" or isinstance(value, property):
