@@ -25,7 +25,7 @@ from tests.support.clusters import Recorder
 THREE = Configuration(tuple(Server(id, id) for id in "abc"))
 
 
-@pytest.mark.parametrize("size", [5120, 5121, 20_000])
+@pytest.mark.parametrize("size", [0, 16_383, 16_384, 40_000])
 def test_digest_of_a_large_outcome_is_its_plain_checksum(size):
     outcome = random.Random(size).randbytes(size)
     history = OutcomeHistory(RESULTS, 0)
