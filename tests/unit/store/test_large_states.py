@@ -195,6 +195,24 @@ def test_watch_gets_all_of_a_deleted_prefix_or_else_a_full_snapshot(fits):
     assert [*store.changes(2).puts] == ["a"]
 
 
+@pytest.mark.parametrize("odd", [(b"", 0), (bytes(2049), 0), (b"", 1), (bytes(2049), 1 << 56)])
+def test_deleting_a_prefix_equals_deleting_its_keys_in_order(odd):
+    cells = {key: (value, 0) for key, value in random_keys(COUNT).items()}
+    for number, key in enumerate(list(cells)[:20]):
+        cells[key] = odd[0], odd[1] * (number % 7)
+    at_once, singly = table.KeyTable(Cells()), table.KeyTable(Cells())
+    for keys in at_once, singly:
+        for key, (value, session) in (cells | {"z": (b"kept", 0)}).items():
+            keys.put({key: value}, 1, session)
+
+    at_once.delete_prefix("user/")
+    for key in sorted(cells):
+        singly.delete(key)
+
+    assert (at_once.bytes, at_once.emptied_sessions) == (singly.bytes, singly.emptied_sessions)
+    assert not at_once.has_sessions()
+
+
 @pytest.mark.parametrize("size", [0, 2048, 2049])
 def test_history_counts_packed_and_large_values_alike(size):
     store = new_store(recent_bytes=3 * (1 + size + CHANGE_OVERHEAD))
