@@ -251,7 +251,7 @@ class SimRecordFile(RecordFile):
     def read_digests(self) -> bytes:
         return bytes(self._digests)
 
-    def replace_digests(self, data: bytes) -> None:
+    def replace_digests(self, data: bytes, is_synced: bool) -> None:
         self._digests[:] = data
 
     def free_bytes(self) -> int:

@@ -136,6 +136,16 @@ def test_accept_ends_the_refusal(serve, tmp_path, capsys):
         assert (total(raft), raft.status().problems) == (10, ())
 
 
+def test_running_member_records_its_hash_without_waiting_for_the_disk(tmp_path, monkeypatch):
+    with Cluster(["n1"], root=tmp_path, fsm=Tally) as cluster:
+        raft = cluster.start().leader().raft
+        monkeypatch.setattr("pyraft.core.apply.replay.write_durably", lambda *_: pytest.fail("synced"))
+        raft.apply(b"5").result(WAIT_TIMEOUT)
+
+        eventually((tmp_path / "n1" / "pyraft.digests").exists)
+        monkeypatch.undo()
+
+
 def test_replay_with_equal_results_is_compared_with_a_verified_digest(tmp_path, capsys):
     factor = 1
     with Cluster(root=tmp_path, fsm=lambda: Tally(factor, "ok")) as cluster:
