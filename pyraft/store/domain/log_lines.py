@@ -1,11 +1,32 @@
-"""Recognize the log lines in a function, which cannot affect the state."""
+"""Recognize loggers and log lines, which do not affect the state."""
 
 import ast
-from collections.abc import Iterator
-from typing import TypeGuard
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from typing import Any, TypeGuard
 
 _LOG_METHODS = frozenset({"debug", "info", "warning", "error", "exception", "critical"})
 _FORMATTING = _LOG_METHODS | {"bind", "format", "str", "repr", "print"}
+
+
+def is_logger(value: Any) -> bool:
+    """Return whether ``value`` is a logger or an adapter of ``logging`` or structlog."""
+    return any(
+        "Logger" in base.__name__ and str(base.__module__).partition(".")[0] in ("logging", "structlog")
+        for base in type(value).__mro__
+    )
+
+
+def without_log_lines(function: ast.AST, names_logger: Callable[[ast.expr], bool]) -> ast.AST:
+    """Return a copy of a function's tree without the log lines whose arguments assign nothing, and only format."""
+    for line in filter(_has_form_of_log_line, ast.walk(function := deepcopy(function))):
+        match line.value:
+            case ast.Call(ast.Attribute(receiver), arguments, keywords) if names_logger(receiver):
+                inner = [node for argument in (*arguments, *keywords) for node in ast.walk(argument)]
+                called = {ast.unparse(node.func) for node in inner if isinstance(node, ast.Call)}
+                if called <= {"len", "str", "repr"} and ast.NamedExpr not in map(type, inner):
+                    line.value = ast.Constant(None)  # Digests ignore such a statement, like a docstring.
+    return function
 
 
 def logged_calls(function: ast.AST) -> set[ast.AST]:

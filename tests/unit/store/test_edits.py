@@ -2,6 +2,7 @@
 
 import io
 import re
+from itertools import permutations
 
 import pytest
 
@@ -162,3 +163,69 @@ class Answers:
 )
 def test_digest_is_pinned_once_all_members_agree(known, members, expected):
     assert _revised(Manifest(sources=known), set(), {}, Answers(*members)).sources == expected
+
+
+# Log lines
+
+LOGGING = (
+    SOURCE.replace("FEE = 1", "import logging\nFEE, TAG, log = 1, 'a', logging.getLogger('shop')")
+    .replace("# line", "shared, report = log, None")
+    .replace("self.total = 0", "self.total, self.log = 0, log")
+)
+
+
+def logs(line):
+    return LOGGING.replace("self.total += cost", f"{line}; self.total += cost")
+
+
+def pins_of(source):
+    return {1: manifest_for(type(load(source)()))}
+
+
+@pytest.mark.parametrize("logger", ["log", "logging", "self.shared", "self.log"])
+def test_log_line_is_added_reworded_and_removed_without_a_declaration(logger):
+    lines = (
+        "pass",
+        f"{logger}.info('sold %s', units)",
+        f"{logger}.error(f'{{cost}} {{len(str(self.total))}}')",
+    )
+    for old, new in permutations(lines, 2):
+        assert dispatch.differences(replay(logs(new), pins_of(logs(old)))) == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "log.info('%s', self.items.pop())",
+        "log.info('%s', extra={'a': self.rounded(1)})",
+        "log.info('%s', cost := 0)",
+        "log.info('sold'); cost += 1",
+        "self.report.error(cost)",
+        "log.addFilter(cost)",
+    ],
+)
+def test_line_that_may_have_an_effect_is_an_edit(line):
+    with pytest.raises(UpdateNeededError, match="source of 'sell' has changed"):
+        replay(logs(line), pins_of(logs("log.info('sold')")))
+
+
+def test_variable_with_the_name_of_a_logger_is_no_logger():
+    with pytest.raises(UpdateNeededError, match="source of 'sell' has changed"):
+        replay(logs("log = self.report; log.error(1)"), pins_of(logs("log = self.report")))
+
+
+def test_constant_is_compared_unless_only_log_lines_name_it():
+    source = logs("log.info('%s %s', TAG, FEE)")
+    replay(source.replace("1, 'a'", "1, 'b'"), pins_of(source))
+    with pytest.raises(UpdateNeededError, match="source of 'FEE' has changed"):
+        replay(source.replace("1, 'a'", "2, 'a'"), pins_of(source))
+
+
+def test_declaration_outlasts_an_edited_log_line_and_may_name_either_digest():
+    first, edited = pins_of(logs("pass")), logs("cost += 0; log.info('sold')")
+    with pytest.raises(UpdateNeededError) as stop:
+        replay(edited, first)
+    line = re.search(r"`(__same_effect__ = .+?)`", str(stop.value))[1]
+    replay(edited.replace("'sold'", "'paid'") + f"    {line}\n", first)
+    whole = pins_of(edited)[1].sources["pin:sell"].hex()[:8]
+    replay(edited + f"    __same_effect__ = ['sell:{whole}']\n", first)
