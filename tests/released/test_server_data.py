@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from pyraft.store import commands, extensions
+from pyraft.store.domain.edits import pinned, pins
 from pyraft.store.domain.machine import manifest_of
 from tests.released.make_server_data import APPLICATIONS, ROUNDS, TIMEOUT, ZONES, make_server
 from tests.released.make_store_data import apply
@@ -92,6 +93,18 @@ def test_the_stored_manifest_is_kept(root):
 
     # Neither the code nor the tables name these zones, so a new manifest would lack them.
     assert {("zone", zone) for zone in ZONES.values()} <= manifest.active
+
+
+@pytest.mark.parametrize("kind", ["replicated", "bookings"])
+@pytest.mark.parametrize("release", ["5382e822"])
+def test_the_pins_that_another_python_has_stored_still_match(root, kind):
+    cls = APPLICATIONS[kind].fsm
+    with opened(root, "directory") as (raft, _):
+        stored = raft.read(lambda sessions: pinned(manifest_of(sessions.fsm).sources)).result(TIMEOUT)
+
+    command = {"replicated": b"pin:place", "bookings": b"pin:book"}[kind]
+    assert command in (root / "backup").read_bytes()
+    assert stored.items() <= pins(cls.__pyraft_schema__, False).items()
 
 
 @pytest.mark.parametrize(("source", "names"), [("directory", ROUNDS), ("backup", ROUNDS[:1])])
