@@ -39,14 +39,14 @@ class Encoder:
     def _add(self, value: object, depth: int) -> None:
         if isinstance(value, _SCALARS):
             self._data += self._scalar(value)
-        elif not isinstance(value, (list, tuple, dict)):
+        elif not isinstance(value, (list, tuple, dict, frozendict)):
             raise TypeError(
                 f"the {self._name} contains a value of type {type(value).__name__}. Convert it to None, bool, int, "
                 "float, str, bytes, list, tuple or dict"
             )
         elif depth == _MAX_DEPTH:
             raise ValueError(f"the {self._name} is nested more than {_MAX_DEPTH} deep, or contains itself")
-        elif isinstance(value, dict):
+        elif isinstance(value, (dict, frozendict)):
             self._data += self._packer.pack_map_header(len(value))
             for key in sorted(value, key=self._key) if self._sorts_keys else value:
                 self._data += self._key(key)

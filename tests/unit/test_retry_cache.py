@@ -269,3 +269,14 @@ def test_bad_snapshot_changes_nothing():
         with pytest.raises(ValueError, match=reason):
             cache.restore(io.BufferedReader(io.BytesIO(data)))
         assert (cache.snapshot(), cache.once("k", None, never)) == (whole, "kept")
+
+
+def test_a_frozendict_counts_as_a_dict():
+    frozen, plain = RetryCache(), RetryCache()
+    lease = frozendict(owner="ann", ports=[frozendict({80: "http"})])
+    expected = {"owner": "ann", "ports": [{80: "http"}]}
+
+    assert frozen.once("key", frozendict(a=1, b=2), lambda: lease) == expected
+    assert frozen.once("key", {"b": 2, "a": 1}, never) == expected
+    plain.once("key", {"a": 1, "b": 2}, lambda: expected)
+    assert frozen.snapshot() == plain.snapshot()
