@@ -1,7 +1,7 @@
 """The ``@command`` and ``@query`` decorators, and the encoding of method calls.
 
 A call is encoded as the msgpack array ``[1, name, arguments]``. The caller fills in default arguments, so
-that servers whose code has different defaults still apply the same call.
+that servers whose code has different defaults still apply the same call. ``omitted.py`` has the exception.
 
 A *typed* call is ``[1, name + TYPED, [version, compatible_with, arguments]]``, with the versions of the
 caller's class, and with the arguments and the result in the encoding of ``domain/values.py``.
@@ -40,6 +40,7 @@ from .._encoding.codec import as_query_error, pack, read_answer, unpack
 from .._encoding.limits import check_limits
 from .._retries.call_keys import HASH_BYTES, NO_KEYS, RECORD_BYTES, REPEAT, REUSED, REUSED_TEXT
 from .exceptions import for_remote_caller
+from .omitted import Omitted, is_placeholder
 from .schema import Schema
 from .values import UnknownTypeError, is_model_type, with_tuples
 
@@ -115,6 +116,19 @@ class MethodSpec:
         return self.schema.is_typed_method(self.method)
 
     @cached_property
+    def _placeholders(self) -> dict[int, Any]:
+        """The defaults that a call cannot carry, by position."""
+        return {
+            position: parameter.default
+            for position, parameter in enumerate(self.parameters)
+            if is_placeholder(parameter.default) and type(parameter.default) not in self.schema.types.codecs
+        }
+
+    def sent_default(self, position: int) -> Any:
+        """Return what a call carries for a parameter that the caller has left out."""
+        return Omitted.ARGUMENT if position in self._placeholders else self.parameters[position].default
+
+    @cached_property
     def _tuple_hint(self) -> Any:
         # The result of a plain command has lists even for a local caller.
         hint = return_type(self.method) if self.kind == "query" else None
@@ -154,13 +168,18 @@ class MethodSpec:
     def bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Any]:
         """Return one value for each parameter, in order, with the defaults filled in."""
         if not kwargs and len(args) == len(self.parameters) == self.positional:
-            return list(args)
-        try:
-            bound = self.signature.bind(None, *args, **kwargs)
-        except TypeError as error:
-            raise ConfigError(f"{self.name}: {error}") from error
-        bound.apply_defaults()
-        return list(bound.arguments.values())[1:]
+            arguments = list(args)
+        else:
+            try:
+                bound = self.signature.bind(None, *args, **kwargs)
+            except TypeError as error:
+                raise ConfigError(f"{self.name}: {error}") from error
+            bound.apply_defaults()
+            arguments = list(bound.arguments.values())[1:]
+        for position, default in self._placeholders.items():
+            if arguments[position] is default:
+                arguments[position] = Omitted.ARGUMENT
+        return arguments
 
     def accepts(self, count: int) -> bool:
         """Return whether the method accepts ``count`` arguments.
@@ -180,6 +199,8 @@ class MethodSpec:
         """
         if not self.accepts(len(arguments)):
             raise UnknownCallError(f"{self.name} with {len(arguments)} arguments")
+        if Omitted in map(type, arguments):
+            arguments = [*map(_given_or_default, arguments, self.parameters)]
         arguments = arguments + [
             _copy_default(parameter.default) for parameter in self.parameters[len(arguments) :]
         ]
@@ -190,6 +211,14 @@ class MethodSpec:
             )
         }
         return getattr(owner, self.name)(*arguments[: self.positional], **named)
+
+
+def _given_or_default(argument: Any, parameter: Parameter) -> Any:
+    if argument is not Omitted.ARGUMENT:
+        return argument
+    if parameter.default is Parameter.empty:
+        raise TypeError(f"missing the required argument {parameter.name!r}")
+    return _copy_default(parameter.default)
 
 
 def _copy_default(default: Any) -> Any:
@@ -362,7 +391,7 @@ def _given_positions(spec: MethodSpec, arguments: list[Any], given: set[int]) ->
 
 def _is_default(spec: MethodSpec, position: int, plain: Any) -> bool:
     """Compare the encodings, because ``==`` confuses 0 with False, and the application may override it."""
-    default, types = spec.parameters[position].default, spec.schema.types
+    default, types = spec.sent_default(position), spec.schema.types
     if default is Parameter.empty:
         return False
     with suppress(Exception):  # Includes whatever a TypeCodec raises.

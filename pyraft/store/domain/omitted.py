@@ -1,0 +1,20 @@
+"""What a call carries in place of a default that only means "not given", such as a ``sentinel`` or ``object()``.
+
+Such a default has no value to encode, so each member puts its own object back before it runs the method.
+"""
+
+from enum import Enum
+
+OMITTED_TYPE = "(omitted)"
+"""The stored name of ``Omitted``. No class of the application has such a name."""
+
+
+class Omitted(Enum):
+    """An ordinary type of the classes that need it, so that the manifest knows which members can decode it."""
+
+    ARGUMENT = None
+
+
+def is_placeholder(default: object) -> bool:
+    """Return whether a parameter's default has nothing but its identity."""
+    return type(default) in (sentinel, object) or default is ...
