@@ -72,6 +72,12 @@ def look_up(scope: Mapping[str, Any], name: str) -> Any:
     return value
 
 
+def is_failed_lazy_import(error: BaseException) -> bool:
+    """Return whether ``error``, of any type, was raised by a lazy import at the first use of its name."""
+    # Python marks such an error in no other way than by this cause.
+    return type(error.__cause__) is ImportError and str(error.__cause__).startswith("lazy import of ")
+
+
 def is_library(module: str) -> bool:
     """Return whether the module of this name belongs to the standard library or to pyraft."""
     return module.partition(".")[0] in _LIBRARIES
