@@ -7,7 +7,7 @@ needed. The main thread keeps serving other requests during the transfer.
 Source: Raft paper, Figure 13; dissertation §5.3.
 """
 
-from fastcrc.crc64 import xz as crc64
+lazy from fastcrc.crc64 import xz as crc64
 
 from ..errors import RaftError, StorageError, TransportError
 from ..messages import InstallSnapshotRequest, InstallSnapshotResponse

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 lazy from tempfile import NamedTemporaryFile
 
-from fastcrc.crc64 import xz as crc64
+lazy from fastcrc.crc64 import xz as crc64
 
 from ..configuration import Configuration, Server, Suffrage, check_configuration
 from ..errors import ConfigError, RaftError, SnapshotFailedError

@@ -2,11 +2,14 @@
 
 import inspect
 import pydoc
+from importlib import import_module
+from typing import get_type_hints
 
 import pytest
 
 import pyraft
 from tests.support.project import run_python
+from tools.generate_reference import PUBLIC_MODULES
 
 SLOW = {"asyncio", "ssl", "subprocess", "grpc", "lmdb", "msgpack"}
 
@@ -23,12 +26,36 @@ def test_importing_raft_and_fsm_loads_no_slow_modules():
     assert run_python(probe).split() == []
 
 
-def test_public_signatures_can_be_inspected():
+def test_a_subinterpreter_can_import_raft_and_run():
+    """Each interpreter of an InterpreterPoolExecutor imports the program again, and refuses most extension modules."""
+    program = "from pyraft import FSM, Config, Raft, VersionedFSM, run; print(Raft.__name__, flush=True)"
+
+    assert (
+        run_python(f"from concurrent import interpreters; interpreters.create().exec({program!r})").strip()
+        == "Raft"
+    )
+
+
+def public_objects(module):
+    for name in PUBLIC_MODULES[module] or import_module(module).__all__:
+        value = getattr(import_module(module), name)
+        yield value
+        for member in filter(
+            lambda member: not member.startswith("_"), dir(value) if inspect.isclass(value) else ()
+        ):
+            found = inspect.getattr_static(value, member, None)
+            yield found.fget if isinstance(found, property) else getattr(found, "__func__", found)
+
+
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
+def test_public_annotations_can_be_evaluated(module):
     """Annotations are evaluated on demand, so one may fail, or find a method that is called ``list``."""
-    for name in pyraft.__all__:
-        value = getattr(pyraft, name)
-        for function in filter(inspect.isfunction, [value, *vars(value).values()]):
-            inspect.signature(function)
+    for value in public_objects(module):
+        for each in value, getattr(value, "__init__", None):
+            if inspect.isfunction(each):
+                inspect.signature(each)
+            if inspect.isfunction(each) or inspect.isclass(each):
+                get_type_hints(each)
 
 
 def test_star_import_dir_and_pydoc_show_the_public_names():

@@ -4,7 +4,7 @@ It is the CRC-64/XZ of the data, followed by the fields that the receiver stores
 that the sender can continue from the checksum that its store already has.
 """
 
-from fastcrc.crc64 import xz as crc64
+lazy from fastcrc.crc64 import xz as crc64
 
 from ...messages import InstallSnapshotRequest
 

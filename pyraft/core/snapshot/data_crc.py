@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import BinaryIO
 
-from fastcrc.crc64 import xz as crc64
+lazy from fastcrc.crc64 import xz as crc64
 
 from ...errors import RaftError, StorageError, TransportError
 from ...snapshots.base import SnapshotMeta
