@@ -43,7 +43,7 @@ class LeaderHealth:
         """Report the state of ``raft`` from now on."""
         self._raft = raft
 
-    def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+    def handlers(self) -> "dict[str, grpc.RpcMethodHandler[Any, Any]]":  # noqa: UP037  (generic only for type checkers)
         """Return the service's RPC handlers by method name."""
         codecs: dict[str, Any] = {
             "request_deserializer": pb.HealthRequest.FromString,

@@ -1,5 +1,6 @@
 """A dict-like view of the key-value store, with reads from a local cache."""
 
+import builtins
 import json
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
@@ -65,7 +66,7 @@ class KeyValueClient(Protocol):
 
     def list(
         self, prefix: str, *, after: str = "", limit: int | None = None, max_age: float = 0.0
-    ) -> RaftFuture[list[Entry]]:
+    ) -> RaftFuture[builtins.list[Entry]]:
         """Read the first keys that start with ``prefix``."""
 
     def put(self, key: str, value: bytes, *, expect: int | None) -> RaftFuture[int]:

@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from time import perf_counter, process_time
-from typing import Any
 
 from ..scenario import Scenario, run_scenario
 from ..sim.violation import Violation
@@ -123,7 +122,7 @@ class WorkerProcess:
         self._process.close()
 
 
-def _work(connection: Connection[Any, Any], number: int, options: ScenarioOptions, hang_after: float) -> None:
+def _work(connection: Connection, number: int, options: ScenarioOptions, hang_after: float) -> None:
     # Ctrl-C reaches the entire process group. The parent is responsible for stopping this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
