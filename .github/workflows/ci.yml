@@ -21,6 +21,7 @@ jobs:
           - check
           - quick
           - slow
+          - sqlite
           - power-loss
           - adapters
           - simulator

@@ -97,6 +97,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
         ("make test *", "quick"),
         ("python * uwsgi", "slow"),
         ("make test-slow *", "slow"),
+        ("make test-sqlite *", "sqlite"),
         ("make simulate*", "simulator"),
         ("make power-loss *", "power-loss"),
         ("make integrations *", "adapters"),
