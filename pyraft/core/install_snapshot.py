@@ -7,8 +7,6 @@ needed. The main thread keeps serving other requests during the transfer.
 Source: Raft paper, Figure 13; dissertation §5.3.
 """
 
-lazy from fastcrc.crc64 import xz as crc64
-
 from ..errors import RaftError, StorageError, TransportError
 from ..messages import InstallSnapshotRequest, InstallSnapshotResponse
 from ..snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
@@ -26,6 +24,7 @@ from .rules.bootstrap import state_after_rejection
 from .rules.election import LogPosition
 from .rules.replication import has_diverged
 from .rules.snapshot_checksum import is_damaged
+lazy from ..runtime.checksums import crc64
 
 _CHUNK_BYTES = 256 * 1024
 

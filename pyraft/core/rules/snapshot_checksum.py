@@ -4,9 +4,8 @@ It is the CRC-64/XZ of the data, followed by the fields that the receiver stores
 that the sender can continue from the checksum that its store already has.
 """
 
-lazy from fastcrc.crc64 import xz as crc64
-
 from ...messages import InstallSnapshotRequest
+lazy from ...runtime.checksums import crc64
 
 _CHECKSUM_BYTES = 8
 

@@ -8,10 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import BinaryIO
 
-lazy from fastcrc.crc64 import xz as crc64
-
 from ...errors import RaftError, StorageError, TransportError
 from ...snapshots.base import SnapshotMeta
+lazy from ...runtime.checksums import crc64
 
 _READ_BYTES = 512 * 1024
 _PLAIN_STREAMS = io.BytesIO, io.FileIO, io.BufferedReader, io.BufferedRandom

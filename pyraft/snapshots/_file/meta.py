@@ -18,11 +18,11 @@ from io import FileIO
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fastcrc.crc64 import xz as crc64
 lazy import msgpack
 
 from ...configuration import Configuration, Server, Suffrage
 from ...errors import REJOIN, CorruptStoreError
+from ...runtime.checksums import crc64
 from ...runtime.fs import disk_errors, sync_directory
 from ..base import SnapshotMeta
 

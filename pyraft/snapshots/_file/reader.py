@@ -12,9 +12,8 @@ from collections.abc import Buffer, Callable
 from contextlib import suppress
 from typing import BinaryIO
 
-from fastcrc.crc64 import xz as crc64
-
 from ...errors import CorruptStoreError
+from ...runtime.checksums import crc64
 from ...runtime.fs import disk_errors
 
 PIECE_BYTES = 512 * 1024
