@@ -34,7 +34,7 @@ _KEY_USAGES = (
 
 
 def parse_secrets(text: object) -> tuple[str, ...]:
-    """Return the secrets in ``text``, in lowercase.
+    """Return the secrets in ``text``, in lowercase. ``#`` starts a comment.
 
     Anyone who can connect to a member can test guesses offline, so only text that looks random is accepted.
 
@@ -44,7 +44,7 @@ def parse_secrets(text: object) -> tuple[str, ...]:
     if not isinstance(text, str):
         raise _invalid(f"got {type(text).__name__} instead of str")
     # `docker run --env-file` keeps the quotes that a shell removes.
-    words = re.sub("[\"'\ufeff]", " ", text).lower().split(maxsplit=_MAX_SECRETS)
+    words = re.sub("#[^\r\n]*|[\"'\ufeff]", " ", text).lower().split(maxsplit=_MAX_SECRETS)
     if not words:
         raise _invalid("it is empty")
     for word in words[:_MAX_SECRETS]:

@@ -84,6 +84,7 @@ class Tls:
         Args:
             secret: The 64 hexadecimal digits that ``openssl rand -hex 32`` prints. During a rotation, pass
                 several secrets, separated by whitespace. The first identifies this member, and all are trusted.
+                ``#`` starts a comment.
             hosts: Host names and IP addresses for the certificate, if your own web server presents it to clients
                 such as curl. Members and pyraft's clients need none.
 

@@ -39,6 +39,14 @@ def connects(client, server_tls, host="10.0.0.1"):
     return True
 
 
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_a_comment_in_the_file_ends_with_its_line(tmp_path, end):
+    lines = ["# Créé en mai", f"{SECRET}  # Don't keep this", f"#{OTHER_SECRET}", OTHER_SECRET]
+    for count, expected in (3, (SECRET,)), (4, (SECRET, OTHER_SECRET)):
+        (tmp_path / "secret").write_bytes(end.join(lines[:count]).encode())
+        assert secrets_of(load_secret(tmp_path / "secret")) == expected
+
+
 def test_the_key_and_the_name_of_the_ca_are_a_wire_format():
     tls = Tls.from_secret(bytes(range(32)).hex())
     (ca,), (member,) = identities(tls.ca), identities(tls.certificate)
