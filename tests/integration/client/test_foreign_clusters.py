@@ -64,6 +64,35 @@ def test_only_a_configured_address_may_lead_to_another_cluster(tmp_path):
         assert send_http(foreign, "GET", "/v1/keys/a").body == b"foreign"
 
 
+@pytest.mark.parametrize("is_older", [True, False], ids=["revived", "rebuilt"])
+def test_a_client_that_has_seen_a_gap_refuses_only_a_directory_from_before_it(tmp_path, is_older):
+    clients = f"127.0.0.1:{free_ports(1)[0]}"
+    with alone(tmp_path / "lost", clients) as lost:
+        assert send_http(lost, "PUT", "/v1/keys/price", b"7").status == 204
+        lost.raft.backup(tmp_path / "backup").result(WAIT_TIMEOUT)
+    with Client(clients, timeout=WAIT_TIMEOUT) as client:
+        with alone(tmp_path / "replacement", clients) as replacement:
+            replacement.raft.read_index(WAIT_TIMEOUT).result()
+            replacement.raft.restore(tmp_path / "backup").result(WAIT_TIMEOUT)
+            client.put("price", b"9").result()
+            assert client.get("price").result().value == b"9"
+        with alone(tmp_path / ("lost" if is_older else "rebuilt"), clients) as server:
+            server.raft.read_index(WAIT_TIMEOUT).result()
+            if is_older:
+                hasty = client.with_timeout(0.3)
+                eventually(
+                    lambda: "before a replacement" in str(hasty.get("price").exception()), "a read is refused"
+                )
+                assert hasty.put("price", b"1").exception() is not None
+                assert send_http(server, "GET", "/v1/keys/price").body == b"7"
+            else:
+                assert client.get("price").result() is None
+            for seen in "x", "-1", "9" * 5000, str(server.raft.last_index + 1000):
+                assert send_http(server, "GET", "/v1/members", pyraft_seen=seen).status == 200
+        with alone(tmp_path / "replacement", clients):
+            assert client.get("price").result().value == b"9"
+
+
 def test_the_member_list_of_a_rebuilt_cluster_counts_despite_its_lower_version():
     pool = EndpointPool("outer:1", True, ClientRuntime())
     pool.record_cluster(pool.first(), "0a")
