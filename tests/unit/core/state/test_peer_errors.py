@@ -24,7 +24,8 @@ def test_a_refused_connection_is_recognized_by_the_os_error_that_grpc_quotes():
 
 def test_a_protocol_mismatch_is_recognized_by_its_cause_and_keeps_the_original_error():
     assert describe("any wording", PossibleProtocolMismatchError()) == (
-        "any wording (perhaps it uses another transport, or only one side uses TLS)"
+        "any wording (perhaps it uses another transport, or only one side uses TLS, or it does not trust this "
+        "server's secret or CA, as after a missed step of a rotation)"
     )
 
 
