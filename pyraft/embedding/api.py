@@ -37,7 +37,7 @@ lazy from ..client.context import ClientRuntime
 lazy from ..fsm import FSM
 lazy from ..logstore.base import LogStore, StableStore
 lazy from ..server import AccessList
-lazy from ..server.client_port import checked_client_port
+lazy from ..server.client_port import check_tokens_have_tls, checked_client_port
 lazy from ..server.http.auth import checked_hosts
 lazy from ..server.http.token_file import LEVELS
 lazy from ..snapshots.base import SnapshotStore
@@ -99,7 +99,7 @@ def embed(
         join: The addresses of members of a running cluster to join instead of bootstrapping one, as for ``Server``.
         clients: A "host:port" on which the member also serves HTTP, for the dashboard, Prometheus and remote
             clients. It needs the same protection as for ``pyraft.server.Server``.
-        tls: As for ``pyraft.server.Server``. It is required unless ``address`` is a loopback address.
+        tls: As for ``pyraft.server.Server``. It is required with ``rights``, and beyond loopback.
         rights, insecure, hosts: As for ``pyraft.server.Server``. They apply to ``clients``, not to the socket.
         config, verify_interval, hold_migrations: As for ``pyraft.server.Server``.
         ttl, timeout: As for ``Client``.
@@ -144,6 +144,8 @@ def embed(
     }
     if clients is not None:
         settings["port"] = _encode_client_port(clients, tls, rights, insecure, hosts)
+        if transport is None:
+            check_tokens_have_tls(rights, tls)
     elif rights is not None or insecure or hosts:
         raise ConfigError('rights, insecure and hosts apply only to a client port: pass clients="host:port"')
     request = _request(settings, _checked_seconds("linger", linger))

@@ -128,6 +128,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         host, port = split_address(bind, "bind")
         advertised = check_advertised(bind, advertise)
         check_member_port(bind, "bind", tls)
+        self.lacks_tls_setting = tls is None  # A Server that demands tokens refuses such a transport.
         tls = checked_tls(tls)
         # True if the transport is bound to the same address that it advertises to its peers.
         self.listens_there = advertised == bind

@@ -22,8 +22,7 @@ def running(root, size=3, each=lambda id: {}, **options):
                     address=address,
                     bootstrap=members,
                     config=config(),
-                    **options,
-                    **{"clients": "127.0.0.1:0", **each(id)},
+                    **{"clients": "127.0.0.1:0", "tls": False, **options, **each(id)},
                 )
             )
             for id, address in members.items()

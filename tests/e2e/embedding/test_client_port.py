@@ -51,7 +51,7 @@ def status(address, path, token="", method="GET", tls=None, **headers):
 def test_port_follows_the_token_file_and_invalid_settings_leave_it_running(start, tmp_path):
     (address,), tokens = free_addresses(1), tmp_path / "tokens"
     tokens.write_text(f"prometheus read {sha256('first')}")
-    client = start(clients=address, rights=AccessList.load(tokens), hosts=["web1.example"])
+    client = start(clients=address, rights=AccessList.load(tokens), hosts=["web1.example"], tls=False)
 
     assert client.add("n").result() == 1
     assert status(address, "/metrics") == 401
@@ -67,6 +67,7 @@ def test_port_follows_the_token_file_and_invalid_settings_leave_it_running(start
         ({"clients": address, "insecure": "false"}, "True or False"),
         ({"clients": address, "rights": "tokens"}, "AccessList"),
         ({"rights": AccessList.load(tokens)}, "pass clients="),
+        ({"clients": address, "rights": AccessList.load(tokens)}, "every user of this machine"),
     ]:
         with pytest.raises(ConfigError, match=message):
             start(**options)

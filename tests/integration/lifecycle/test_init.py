@@ -113,6 +113,30 @@ def test_one_command_founds_the_cluster_and_lost_disks_do_not(tmp_path, start, c
         assert not raft.status().last_index
 
 
+@pytest.mark.parametrize(
+    ("is_remote", "has_fixed_port", "insecure", "waits"),
+    [
+        (True, True, False, True),
+        (False, True, False, False),
+        (True, False, False, False),
+        (True, True, True, False),
+    ],
+)
+def test_single_server_with_remote_clients_waits(
+    tmp_path, monkeypatch, is_remote, has_fixed_port, insecure, waits
+):
+    monkeypatch.setattr("pyraft._open.is_loopback_address", is_loopback_address)
+    if is_remote:
+        monkeypatch.setattr("pyraft.server.server.is_loopback", lambda host: False)
+    address, clients = free_addresses(2)
+    options = {"clients": clients if has_fixed_port else "127.0.0.1:0", "insecure": insecure}
+    with Server(tmp_path, id="n1", address=address, bootstrap={"n1": address}, **options) as server:
+        if waits:
+            wait_until_it_asks(server.raft)
+            pyraft("init", tmp_path)
+        server.raft.read_index(WAIT_TIMEOUT).result()
+
+
 def test_command_is_quoted_and_absolute(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     members = addresses(1)

@@ -18,7 +18,7 @@ from pyraft.server import AccessList, App, Authorizer, Server
 from pyraft.server.client_port import checked_client_port
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
 from pyraft.transport._dual import DualTransport
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.mounted_apps import mounted
 from tests.support.ports import free_addresses
@@ -66,6 +66,30 @@ def test_loopback_needs_no_setting_and_a_failed_lookup_is_temporary(names):
     check_member_port("unknown:7000", "address", False)
     with pytest.raises(TransportError, match="cannot listen on unknown:7000"):
         check_member_port("unknown:7000", "address", None)
+
+
+@pytest.mark.parametrize("kind", ["server", "insecure", "socket", "embed", "transport"])
+def test_tokens_need_a_decision_about_the_member_port_even_on_loopback(tmp_path, kind):
+    home, options = tmp_path / "data", {"id": "n1", "clients": "127.0.0.1:0", "rights": RIGHTS}
+    with closing(TcpTransport("127.0.0.1:0")) as transport:
+        options |= {
+            "server": {"address": "127.0.0.1:0"},
+            "insecure": {"address": "127.0.0.1:0", "insecure": True},
+            "socket": {"address": "127.0.0.1:0", "clients": f"unix:{home}/socket"},
+            "embed": {"members": {"n1": free_addresses(1)[0]}},
+            "transport": {"transport": transport},
+        }[kind]
+        with pytest.raises(ConfigError, match=r"every user of this machine.*from_secret.*tls=False"):
+            (pyraft.embed if kind == "embed" else Server)(home, **options)
+        assert not home.exists()
+        if kind != "embed":
+            Server(home, tls=False, **options).stop()
+
+
+@pytest.mark.parametrize("tls", [TLS, False])
+def test_tokens_need_no_setting_beside_a_transport_that_has_one(tmp_path, tls):
+    transport = TcpTransport("127.0.0.1:0", tls=tls)
+    Server(tmp_path, id="n1", clients="127.0.0.1:0", rights=RIGHTS, transport=transport).stop()
 
 
 @pytest.mark.parametrize("tls", [0, "", True, SECRET])
@@ -153,6 +177,32 @@ def test_only_the_secret_opens_the_member_port(kind):
         assert describe_peer_error(raised.value, "n1", peer.address).startswith(
             "the members have different secrets"
         )
+
+
+@pytest.mark.parametrize("kind", [GrpcTransport, TcpTransport, DualTransport])
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_both_sides_of_a_missed_step_of_a_rotation_are_told(kind, is_ahead):
+    ahead = Tls.from_secret(f"{OTHER_SECRET} {SECRET}")
+    own, other = (ahead, TLS) if is_ahead else (TLS, ahead)
+    with closing(kind("127.0.0.1:0", tls=other)) as member, closing(kind("127.0.0.1:0", tls=own)) as caller:
+        member.serve(Answering())
+        peer = pyraft.Server("n1", member.local_address)
+
+        def names_the_rotation():  # The reset of the connection can overtake the reason.
+            with pytest.raises(TransportError) as raised:
+                caller.call(peer, VOTE, WAIT_TIMEOUT)
+            return "missed step of a rotation" in describe_peer_error(raised.value, "n1", peer.address)
+
+        eventually(names_the_rotation, "the error names the cause")
+
+
+@pytest.mark.parametrize("port", ["member", "client"])
+def test_a_joining_server_with_another_secret_is_told(tmp_path, port):
+    with running(tmp_path, 1, tls=TLS, rights=RIGHTS) as (first,):
+        target = first.clients if port == "client" else first.raft.status().address
+        options = {"address": "127.0.0.1:0", "clients": "http://127.0.0.1:0", "join": target}
+        with Server(tmp_path / "new", id="new", tls=Tls.from_secret(OTHER_SECRET), **options) as new:
+            eventually(lambda: "different secrets" in str(new._join_problem), "the status names the cause")
 
 
 def test_clients_of_a_secret_need_a_token_and_the_ca(tmp_path, caplog):

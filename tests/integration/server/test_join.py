@@ -353,7 +353,7 @@ def test_advertised_host_name_is_an_allowed_host(tmp_path):
         "advertise": f"db1.example:{port}",
         "clients": "http://0.0.0.0:0",
     }
-    with Server(tmp_path, id="n1", rights=rights(("ann", "read")), **places) as server:
+    with Server(tmp_path, id="n1", rights=rights(("ann", "read")), tls=False, **places) as server:
         me = send_http(server, "GET", "/v1/status?alone", Authorization="Bearer ann").json["clients"]
         assert me.startswith("db1.example:")
         assert send_http(server, "GET", "/", Host=me).status == 200

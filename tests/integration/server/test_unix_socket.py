@@ -42,7 +42,7 @@ def test_local_clients_need_no_token_and_the_port_still_does(tmp_path):
     (tmp_path / "tokens").write_text(f"grafana read {sha256(b'secret').hexdigest()}")
     options = {"local_clients": f"unix:{path}", "rights": AccessList.load(tmp_path / "tokens")}
     with (
-        open_server(path.parent, "127.0.0.1:0", **options) as server,
+        open_server(path.parent, "127.0.0.1:0", tls=False, **options) as server,
         Client(f"unix:{path}", timeout=WAIT_TIMEOUT) as local,
         Client(server.clients, token="secret", timeout=WAIT_TIMEOUT) as remote,
     ):
