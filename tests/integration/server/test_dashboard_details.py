@@ -1,17 +1,20 @@
 """What the dashboard shows of a large, an unusual or an outdated state, in a real browser."""
 
 import hashlib
+import json
 import re
 import time
 from contextlib import ExitStack
 
 import pytest
 
-from pyraft import Client
+from pyraft import Client, ReloadableConfig
+from pyraft.cli import main
 from pyraft.server import AccessList
 from pyraft.server.gateway.overview import LeaderHistory
+from pyraft.store._sessions.internals import StoreInternals
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import agreed_leader, running
+from tests.support.http_clusters import agreed_leader, running, send_http
 
 
 @pytest.fixture
@@ -33,6 +36,184 @@ def section(browser, title):
         found.querySelector("table + div")?.innerText ?? "",
     ])([...document.querySelectorAll("#rest section")].find(each => each.firstChild.innerText === "{title}"))"""
     return eventually(lambda: browser.look(program), f"the page shows {title}")
+
+
+def wait_for_title(browser, title):
+    eventually(lambda: browser.look("document.title") == title, f"the title is {title}")
+
+
+def broken_words(browser, pattern):
+    """Return the visible texts that match ``pattern`` and span several lines. At least one text must match."""
+    found = browser.look(
+        f"""(() => {{
+            const walker = document.createTreeWalker(document.querySelector("main"), NodeFilter.SHOW_TEXT), found = [];
+            while (walker.nextNode()) for (const match of walker.currentNode.data.matchAll(/{pattern}/g)) {{
+                const range = new Range();
+                range.setStart(walker.currentNode, match.index);
+                range.setEnd(walker.currentNode, match.index + match[0].length);
+                found.push([match[0], range.getClientRects().length]);
+            }}
+            return found;
+        }})()"""
+    )
+    assert any(lines for _, lines in found)
+    return [text for text, lines in found if lines > 1]
+
+
+def restore_with_held_locks(server, advance):
+    """Restore a backup in which three clients with different TTLs hold a lock each. Return the sessions' IDs."""
+    with ExitStack() as stack:
+        for ttl in (600, 700, 800):
+            client = stack.enter_context(Client(server.clients, ttl=ttl, timeout=WAIT_TIMEOUT))
+            stack.enter_context(client.lock(f"lock/{ttl}"))
+        backup = send_http(server, "GET", "/v1/backup").body
+    assert send_http(server, "PUT", f"/v1/backup?advance={advance}", backup).status == 204
+    assert send_http(server, "PUT", "/v1/keys/key", b"value").status == 204
+    locks = StoreInternals(server._app.gateway.store).copy_locks()
+    return [lock.holders[0].session for lock in locks.values()]
+
+
+def test_a_json_parser_with_doubles_reads_every_integer_after_a_restore(server, connect, capsys):
+    def exact(digits):
+        assert float(digits) == int(digits) < 2**53
+        return int(digits)
+
+    placeholders = restore_with_held_locks(server, 2**52)
+    client = connect()
+    client.queue("queue").put(b"").result()
+    with client.lock("new"):
+        for path in (
+            "status",
+            "status?alone",
+            "members",
+            "keys",
+            "export",
+            "queues",
+            "locks?limit=all",
+            "locks",
+        ):
+            body = json.loads(send_http(server, "GET", f"/v1/{path}").body, parse_int=exact)
+        holders = [lock["holders"][0]["session"] for lock in body["locks"]]
+        assert holders == [*map(str, placeholders), client._context.session.id]
+        for command in "status", "locks", "list", "get key", "put key new", "queue list":
+            assert main([*command.split(), "--json", "--servers", server.clients]) == 0
+            assert [json.loads(line, parse_int=exact) for line in capsys.readouterr().out.splitlines()]
+
+
+@pytest.mark.parametrize("advance", [2**52])
+def test_long_numbers_are_exact_and_stay_on_one_line(server, browser, advance):
+    ids = restore_with_held_locks(server, advance)
+    (key,) = send_http(server, "GET", "/v1/keys").json["keys"]
+    browser.open(f"http://{server.clients}/")
+
+    assert [row[1] for row in section(browser, "Locks")[0]] == [f"session {id}" for id in ids]
+    assert sorted(row[0] for row in section(browser, "Sessions")[0][:3]) == [*map(str, ids)]
+    eventually(lambda: f"applied {server.raft.applied_index:,}" in browser.text(), "the index is exact")
+    for view, text in ("overview", "up to date"), ("keys", str(key["revision"])):
+        browser.look(f"location.hash = '{view}'")
+        browser.wait_for(text)
+        for width in (360, 600, 900, 1024, 1152, 1160, 1280, 1920):
+            browser.set_width(width)
+            assert broken_words(browser, r"[\d,]{16,}") == [], width
+            assert browser.look("document.documentElement.scrollWidth") <= width
+
+
+def test_names_that_differ_at_the_end_are_shown_whole(server, connect, browser):
+    client, short = connect(), ["email-notifications-high", "email-notifications-low"]
+    for name in short:
+        client.queue(name).put(b"").result()
+    browser.open(f"http://{server.clients}/")
+    section(browser, "Queues")
+    browser.set_width(1280)
+    assert broken_words(browser, r"email\S+") == []
+
+    client.queue("tenant/" * 25 + "last").put(b"").result()
+    browser.wait_for("last")
+    is_cut = "item => item.scrollHeight > item.clientHeight || item.scrollWidth > item.clientWidth"
+    for width in (360, 1280):
+        browser.set_width(width)
+        assert not browser.look(f"[...document.querySelectorAll('#rest .data, #rest bdi')].some({is_cut})")
+
+
+def test_blank_characters_in_names_are_escaped(server, connect, browser):
+    names = {
+        " a": r"\x20a",
+        "a": "a",
+        "a ": r"a\x20",
+        "a  b": r"a\x20\x20b",
+        "a b": "a b",
+        "a\xa0b": r"a\xa0b",
+        "a\ufe0f": r"a\u{fe0f}",
+        "é 中": "é 中",
+        "\u2800": r"\u{2800}",
+        "\u3164": r"\u{3164}",
+    }
+    client = connect()
+    client.write(dict.fromkeys(names, b"")).result()
+    for name in names:
+        client.queue(name).put(b"").result()
+    browser.open(f"http://{server.clients}/")
+
+    assert [row[0] for row in section(browser, "Queues")[0]] == [*names.values()]
+    browser.click("a[href='#keys']")
+    browser.wait_for_texts("#keys button.data", [*names.values()])
+
+
+def test_a_selection_survives_changes_around_it(server, connect, browser):
+    def select(selector, text):
+        browser.look(
+            f"""getSelection().selectAllChildren(
+                [...document.querySelectorAll("{selector}")].find(item => item.textContent === "{text}"))"""
+        )
+
+    client = connect()
+    for name in "abc":
+        client.queue(name).put(b"").result()
+    browser.open(f"http://{server.clients}/")
+    before = section(browser, "Leaders")
+
+    select("#rest bdi", "n1")
+    eventually(lambda: section(browser, "Leaders") != before, "the duration changes")
+    assert browser.look("String(getSelection())") == "n1"
+
+    select("#rest bdi", "b")
+    for name, count, order in ("b", 1, "bac"), ("d", 3, "dbac"), ("c", 3, "cdba"):
+        for _ in range(count):
+            client.queue(name).put(b"").result()
+        browser.wait_for_texts("#rest section:nth-child(2) bdi", [*order])
+        assert browser.look("String(getSelection())") == "b"
+    assert [row[1] for row in section(browser, "Queues")[0]] == [f"{count} ready" for count in (4, 3, 2, 1)]
+
+
+def test_keys_stay_while_the_member_is_down_but_not_under_another_prefix(server, browser):
+    assert send_http(server, "PUT", "/v1/keys/colour", b"red").status == 204
+    browser.open(f"http://{server.clients}/#keys")
+    browser.wait_for_texts("#keys .data", ["colour", "red"])
+
+    server.stop()
+
+    browser.wait_for("connection failed. Retrying. The keys below may be stale.")
+    assert browser.texts("#keys .data") == ["colour", "red"]
+    browser.look("location.hash = 'keys?prefix=other'")
+    browser.wait_for_texts("#keys .data", [])
+
+
+def test_the_title_tells_an_election_from_a_lost_quorum(tmp_path, browser):
+    with running(tmp_path) as servers:
+        leader = agreed_leader(servers)
+        viewed, third = (server for server in servers if server is not leader)
+        browser.open(f"http://{viewed.clients}/")
+        wait_for_title(browser, f"● {leader.raft.status().id} · pyraft")
+
+        for follower in (viewed, third):  # Keep the election from ending.
+            follower.raft.reload_config(ReloadableConfig(heartbeat_timeout=600, election_timeout=600))
+        leader._transfer_leadership = lambda: None
+        leader.stop()
+        wait_for_title(browser, "▲ election · pyraft")
+        browser.look("leaderSeenAt -= ELECTION_MILLISECONDS")
+        wait_for_title(browser, "■ no leader · pyraft")
+        third.stop()
+        wait_for_title(browser, "■ no quorum · pyraft")
 
 
 def test_tables_show_their_most_important_rows_and_count_the_others(server, connect, browser, monkeypatch):
@@ -68,7 +249,6 @@ def test_names_and_notes_are_escaped_and_clipped(server, connect, browser):
     client, tall = connect(), "z" + "\u0301" * 150
     holds = [client.lock(name, note="a\u200bb".encode()).acquire().result() for name in ("a\u202eb\n", tall)]
     client.queue("q\0").put(b"").result()
-    client.queue("w" * 1000).put(b"").result()
     browser.open(f"http://{server.clients}/")
 
     name, holder, _ = section(browser, "Locks")[0][0]
@@ -79,19 +259,16 @@ def test_names_and_notes_are_escaped_and_clipped(server, connect, browser):
         """[...document.querySelectorAll("#rest bdi")].filter(item => item.textContent.length > 100)
             .map(item => [getComputedStyle(item.parentElement).overflow, item.parentElement.offsetHeight < 50])"""
     )
-    assert boxes == [["hidden", True]] * 3
+    assert boxes == [["hidden", True]] * 2
     assert len(holds) == 2
 
 
 def test_the_title_is_healthy_only_while_updates_arrive(server, browser):
-    def wait_for_title(title):
-        eventually(lambda: browser.look("document.title") == title, f"the title is {title}")
-
     browser.open(f"http://{server.clients}/")
-    wait_for_title("● n1 · pyraft")
+    wait_for_title(browser, "● n1 · pyraft")
     with browser.hidden():
-        wait_for_title("? paused · pyraft")
-    wait_for_title("● n1 · pyraft")
+        wait_for_title(browser, "? paused · pyraft")
+    wait_for_title(browser, "● n1 · pyraft")
 
     # The clock then jumps, as if the page noticed the silence only an hour after the last update.
     shown = browser.look(
@@ -110,7 +287,7 @@ def test_the_title_is_healthy_only_while_updates_arrive(server, browser):
         })"""
     )
     server.stop()
-    wait_for_title("? no update · pyraft")
+    wait_for_title(browser, "? no update · pyraft")
     assert re.search(r"No update from n1 since (.*?) \(", browser.text())[1] in shown
 
 

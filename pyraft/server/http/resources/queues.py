@@ -10,6 +10,7 @@ from ....store._keys.locks_and_queues import Summary
 from ....store._sessions.internals import StoreInternals
 from ....store.semaphores import Requester
 from ...gateway.gateway import Gateway
+from ...gateway.overview import session_as_json
 from ..listings import joined, json_list, paced, sorted_letters
 from ..messages import Request, Response, await_result, json_response
 from ..reads import read_store, require_store
@@ -76,7 +77,7 @@ async def list_locks(gateway: Gateway, request: Request, name: str) -> Response:
 
 def _describe_lock(lock: Summary) -> dict[str, Any]:
     def describe(requesters: tuple[Requester, ...]) -> list[dict[str, Any]]:
-        return [{"session": session, **_text("note", note)} for session, note in requesters]
+        return [{"session": session_as_json(id), **_text("note", note)} for id, note in requesters]
 
     return {
         "name": lock.name,
