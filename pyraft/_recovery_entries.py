@@ -7,14 +7,11 @@ from zlib import crc32
 
 from .configuration import Configuration, decode_configuration, encode_configuration
 from .core.rules.election import MAX_TERM, LogPosition
-from .core.rules.gap import RECOVERY_TERM_GAP
+from .core.rules.gap import ELECTION_TERM_GAP, RECOVERY_TERM_GAP
 from .core.rules.log_checksum import ORIGIN_INDEX, unique_noop_data
 from .core.state.node_log import NodeLog
 from .log import Log, LogType
 from .snapshots.base import SnapshotMeta
-
-_ELECTION_GAP = 64 * RECOVERY_TERM_GAP
-"""More terms than the recovery of another server skips, even if that was interrupted and repeated many times."""
 
 
 def skip_terms(term: int, salt: bytes) -> int:
@@ -28,7 +25,7 @@ def election_term(term: int) -> int:
     If the next leader's term were below such an entry, that voter's log would later win an election, and replace
     the committed entries (§5.4.1).
     """
-    return min(term + _ELECTION_GAP, MAX_TERM)
+    return min(term + ELECTION_TERM_GAP, MAX_TERM)
 
 
 def leader_entries(last: int, term: int, members: Configuration, now: int) -> list[Log]:
@@ -53,7 +50,7 @@ def entries_for_election(end: LogPosition, server_id: str, members: Configuratio
 
 def is_recovered(log: NodeLog, base: SnapshotMeta | None, end: LogPosition, members: Configuration) -> bool:
     """Return whether the log up to ``end`` shows that a recovered cluster has already run with ``members``."""
-    if end.term <= _ELECTION_GAP:
+    if end.term <= ELECTION_TERM_GAP:
         return False
     for index in range(end.index, log.snapshot.index, -1):
         if (entry := log.stored(index)).type is LogType.CONFIGURATION:

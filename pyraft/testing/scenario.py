@@ -35,6 +35,7 @@ from .divergence.cluster import DivergenceCluster
 from .faults.aimed.ambush import Ambush
 from .faults.aimed.errands import Errands
 from .faults.aimed.lasting import Lasting
+from .faults.aimed.maintenance import Maintenance
 from .faults.aimed.overload import Overload
 from .faults.aimed.priorities import Priorities
 from .faults.aimed.rivals import Rivals
@@ -92,7 +93,7 @@ clients of servers whose states may be wrong."""
 _WITH_APPLICATION = ("releases", "divergence")
 
 _SCRIPTS_IN_TURN = (Priorities.name, Overload.name, Errands.name)
-_STAND_INS = (WrongAddress.name, SwappedDisk.name, Rivals.name)
+_STAND_INS = (WrongAddress.name, SwappedDisk.name, Rivals.name, Maintenance.name)
 _SCRIPTS = (*_SCRIPTS_IN_TURN, *_STAND_INS)
 _TURNS = (*(Ambush.name, Lasting.name, Ambush.name, OneEpisode.name, Ambush.name) * 4, *_SCRIPTS_IN_TURN)
 """The faults of consecutive short seeds. Their number is prime, so each meets every workload and episode."""

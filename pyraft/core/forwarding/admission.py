@@ -9,6 +9,7 @@ from math import ceil
 from typing import Protocol
 
 from ..context import NodeContext
+from ..rules.gap import FIXED_GAP
 
 _MAX_BACKLOG_SECONDS = 0.5
 _MIN_BACKLOG_BATCHES = 6
@@ -35,7 +36,11 @@ class Admission:
 
     def backlog(self, last_index: int = 0) -> int:
         """Return the number of unapplied entries, including those up to ``last_index`` that are yet to arrive."""
-        return max(last_index, self._node.state.log.last.index) - self._node.fsm.applied.index
+        node, log = self._node, self._node.state.log
+        # A difference of indexes would also count the gap that a recovery or a restore leaves.
+        stored = log.last.index - max(node.fsm.applied.index, log.snapshot.index)
+        arriving = last_index - log.last.index
+        return stored + (arriving if 0 < arriving < FIXED_GAP else 0)
 
     def is_full(self) -> bool:
         """Return whether this server leads, and a command should stay out of its proposal queue for now."""

@@ -19,6 +19,8 @@ _MIN_CHECK_INTERVAL = 0.001  # seconds
 _CHECKS_PER_TIMEOUT = 4  # Each check also shows ``GiveWay`` that the main thread runs, and lets it probe.
 _PAUSE_FRACTION = 0.1
 """A check that is late by this fraction of ``check_quorum_timeout`` shows that the leader was paused."""
+_EMPTY_VOTER_TIMEOUTS = 20
+"""The election timeouts that empty voters get for their first response, which follows up to five writes."""
 
 
 class CheckQuorum:
@@ -44,6 +46,15 @@ class CheckQuorum:
         self.check_at = 0.0
         self._grace_ends_at = -inf
         self._grace_started_at = -inf
+        self._awaited_since = -inf
+
+    def wait_for_empty_voters(self) -> None:
+        """Allow more time until a quorum has responded once.
+
+        After a recovery, that quorum may need empty voters. They must store the term and their admission first, and
+        would start over in every new term.
+        """
+        self._awaited_since = self._node.runtime.now()
 
     def schedule(self) -> None:
         """Schedule the next check, at the latest for when quorum would be lost if no more responses arrived."""
@@ -91,5 +102,8 @@ class CheckQuorum:
         return True
 
     def _expires_at(self, now: float) -> float:
-        deadline = check_quorum_deadline([min(contact, now) for contact in self._contacts()], self._timeout)
+        contacts = self._contacts()
+        deadline = check_quorum_deadline([min(contact, now) for contact in contacts], self._timeout)
+        if quorum_contact(contacts) <= self._awaited_since:
+            deadline += _EMPTY_VOTER_TIMEOUTS * self._node.config.election_timeout
         return max(deadline, self._grace_ends_at)

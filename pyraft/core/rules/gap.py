@@ -1,11 +1,15 @@
 """The gap in the log indexes that keeps fencing tokens and revisions rising after entries were lost."""
 
+from .election import LogPosition
 from .log_checksum import are_different_clusters
 
 RECOVERY_TERM_GAP = 2**16
 """How many terms a recovery skips: more than a cluster could use up without a survivor noticing."""
+ELECTION_TERM_GAP = 64 * RECOVERY_TERM_GAP
+"""More terms than the recovery of another server skips, even if that was interrupted and repeated many times."""
 
-_FIXED_GAP = 10**9
+FIXED_GAP = 10**9
+"""The gap if the clock is of no use. No member is ever that many entries behind."""
 _EARLIEST_CLOCK = 2**50
 """In microseconds, the year 2005. A clock that shows an earlier time was never set."""
 _LATEST_CLOCK = 2**52
@@ -20,7 +24,7 @@ def default_gap_end(last_index: int, now_ns: int) -> int:
     log that is ahead of the clock would get only the fixed step next time.
     """
     now = now_ns // 1000
-    return now if max(last_index, _EARLIEST_CLOCK) < now < _LATEST_CLOCK else last_index + _FIXED_GAP
+    return now if max(last_index, _EARLIEST_CLOCK) < now < _LATEST_CLOCK else last_index + FIXED_GAP
 
 
 def restore_needs_gap(index: int, lineage: bytes, own_last_index: int, own_lineage: bytes) -> bool:
@@ -29,3 +33,14 @@ def restore_needs_gap(index: int, lineage: bytes, own_last_index: int, own_linea
     A gap cannot be undone, so a source that names no cluster gets one only if it is ahead of this log.
     """
     return index > own_last_index or are_different_clusters(lineage, own_lineage)
+
+
+def without_recovery_entry(last: LogPosition, previous_term: int) -> LogPosition:
+    """Return the position by which an election ranks a log that ends with a configuration at ``last``.
+
+    In a cluster that was recovered before, a recovery of several voters appends no entry on those that already have
+    the listed members. The entry on any other voter skips terms, so it would rank an older log above theirs.
+    """
+    if previous_term > ELECTION_TERM_GAP and last.term - previous_term >= RECOVERY_TERM_GAP:
+        return LogPosition(previous_term, last.index - 1)
+    return last

@@ -13,6 +13,7 @@ from . import disk, election, membership, network, process, replication, restore
 from .aimed.ambush import Ambush
 from .aimed.errands import Errands
 from .aimed.lasting import Lasting
+from .aimed.maintenance import Maintenance
 from .aimed.overload import Overload
 from .aimed.priorities import Priorities
 from .aimed.rivals import Rivals
@@ -90,6 +91,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     WrongAddress,
     SwappedDisk,
     Rivals,
+    Maintenance,
     CrashAtPoint,
     MinimalStore,
 )

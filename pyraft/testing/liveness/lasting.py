@@ -28,7 +28,7 @@ TIMEOUTS: tuple[dict[str, float], ...] = (
 _REPORT_SECONDS = 15.0  # The time within which a stall must be reported, whatever the timeouts.
 _ELECTIONS = 5  # Election timeouts allowed for replacing a stalled leader after that.
 _WRITE_SECONDS = 5.0
-_LINK_DELAY = 0.2  # Heartbeat timeouts in each direction.
+LINK_DELAY = 0.2  # Heartbeat timeouts in each direction.
 SLOW_SECONDS = 1.2  # For each disk commit or command. It exceeds the default timeouts.
 MAX_MESSAGE_BYTES = 1400
 _POLL_INTERVAL = 0.5
@@ -58,7 +58,7 @@ def inject(cluster: BaseCluster, fault: LastingFault, server: SimServer, seconds
     if fault is LastingFault.SLOW_LINKS:
         for other in cluster.checker.voter_sets.member_servers():
             for src, dst in permutations([server.address, other.address]):
-                cluster.network.slow(src, dst, _LINK_DELAY * cluster.config.heartbeat_timeout)
+                cluster.network.slow(src, dst, LINK_DELAY * cluster.config.heartbeat_timeout)
     elif fault in (LastingFault.SLOW_DISK, LastingFault.HUNG_DISK):
         cluster.slow_disk(server, seconds)
     elif fault is LastingFault.LARGE_MESSAGES_LOST:

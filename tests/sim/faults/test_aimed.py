@@ -60,6 +60,7 @@ def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
         ("swapped disk", "core"),
         ("swapped disk", "on-disk"),
         ("rivals", "core"),
+        ("maintenance", "core"),
     ],
 )
 def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workload):
