@@ -246,6 +246,12 @@ LEADER = member("a", role="leader")
         ),
         ([LEADER, member("c", last_index=100, write=0.01, late=0.4)], "ill", "short of CPU time"),
         (
+            [LEADER | {"first_index": 4000}, member("c", last_index=100)],
+            "ill",
+            "c needs the leader's snapshot",
+        ),
+        ([LEADER, member("c", applied_index=100, snapshot_index=4000)], "ill", "c is loading a snapshot"),
+        (
             [LEADER | missing(c="9 s: no answer"), member("c", write=9.5)],
             "ill",
             "c is reachable but cannot keep up: its disk is slow (the latest write took 9.5 s",
