@@ -23,7 +23,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
-from functools import cached_property, wraps
+from functools import cached_property, lru_cache, wraps
 from hashlib import sha256
 from inspect import Parameter
 from itertools import chain, islice, repeat
@@ -56,6 +56,7 @@ ONCE = "(once)"
 ONCE_TERM = "command", ONCE, 3
 _ONCE_BYTES = (ONCE + TYPED).encode()
 _NAME_END = 64  # That name ends within this many bytes of a call, even with the longest headers of msgpack.
+_MAX_HEAD_BYTES = 256
 _MAX_FORMS = 32  # Each form that is sent takes a round trip and a log entry.
 # This rules out what a template renders for a missing value.
 _KEY = re.compile(r'[A-Za-z0-9_.:/+=@"-]{16,255}')
@@ -197,6 +198,8 @@ class MethodSpec:
         Raises:
             UnknownCallError: The method does not accept this number of arguments.
         """
+        if len(arguments) == self.positional == len(self.parameters):
+            return getattr(owner, self.name)(*arguments)
         if not self.accepts(len(arguments)):
             raise UnknownCallError(f"{self.name} with {len(arguments)} arguments")
         if Omitted in map(type, arguments):
@@ -472,8 +475,16 @@ def is_typed(data: bytes) -> bool:
 
 def typed_version(data: bytes) -> int:
     """Return the class version of a typed call, or 0 for anything else, without decoding the arguments."""
-    if data.find(_TYPED_BYTES) < 0:  # The ``in`` operator is slower, because it first tries an integer.
+    if (
+        start := data.find(_TYPED_BYTES)
+    ) < 0:  # The ``in`` operator is slower, because it first tries an integer.
         return 0
+    # All calls of a method begin alike, up to an array header and a version that usually take one byte each.
+    head = bytes(data[: min(start + len(_TYPED_BYTES) + 2, _MAX_HEAD_BYTES)])
+    return _cached_version(head) or _read_version(data)
+
+
+def _read_version(data: bytes) -> int:
     reader = msgpack.Unpacker()
     try:
         reader.feed(data)
@@ -485,6 +496,9 @@ def typed_version(data: bytes) -> int:
     except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         return 0
     return int(version) if isinstance(version, int) and version > 0 else 0
+
+
+_cached_version = lru_cache(1024)(_read_version)
 
 
 def is_query(data: bytes) -> bool:

@@ -13,12 +13,12 @@ from .._encoding.outcomes import (
 )
 from .calls import is_typed
 from .schema import Schema
-from .values import TypeTable, UnknownTypeError
+from .values import TypeTable, UnknownTypeError, is_own_copy
 
 
 def comparable_call(schema: Callable[[], Schema], log: Log, result: Any) -> bytes:
     """Return the bytes to compare for a ``@command`` that returned ``result`` to a local caller."""
-    if is_typed(log.data):
+    if not is_own_copy(result) and is_typed(log.data):
         types = schema().types
         with suppress(UnknownTypeError, ValueError):  # A subclass has replaced the result.
             if type(result := types.encode(result)) in (list, dict):
