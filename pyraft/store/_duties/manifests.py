@@ -184,7 +184,10 @@ class Manifests:
                 kept = declared | inherited_terms(before, manifests.get(version), _agreed_sources(members))
             else:
                 kept = {*old.active, *old.retired}
-            wanted = _wanted_terms(kept, usable, declared, calls)
+            # A call of a later version must not activate a field that the commands of this version would ignore.
+            wanted = _wanted_terms(
+                kept, usable, declared, [call for call in calls if call.version <= version]
+            )
             return self._then(self._ask(version, wanted), partial(append, wanted))
 
         def append(wanted: set[Term], surveyed: RaftFuture[Survey]) -> RaftFuture[None] | None:

@@ -152,7 +152,7 @@ def harmless_form(fsm: FSM, data: bytes, cluster_version: int) -> bytes:
     if required_version(fsm, data) > cluster_version:
         return b""
     if required_class_version(fsm, data):
-        return without_migration(inner, data) or b""
+        return without_migration(inner, data, needs_manifest=cluster_version >= MANIFESTS) or b""
     try:
         check_request(fsm, data)  # The state or its manifest may have changed since it was validated.
     except ConfigError:

@@ -7,6 +7,7 @@ from datetime import time
 from enum import Enum, Flag, FlagBoundary
 from io import BytesIO
 from ipaddress import IPv4Address
+from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -25,6 +26,7 @@ from pyraft.log import Log
 from pyraft.raft import RaftInternals
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import TypeCodec, encode_call, extensions, read_answer
+from pyraft.store._duties.manifests import Manifests
 from pyraft.store._duties.migrations import Migrations
 from pyraft.store._sessions.dispatch import call_in, class_versions, differences
 from pyraft.store.domain import fit
@@ -641,3 +643,41 @@ def test_time_in_the_check_counts_toward_the_timeout_of_a_forwarded_call():
 
         assert behind.done()
         assert isinstance(behind.exception(), NotAppliedError)
+
+
+class Keeping(New, version=2, previous=New, compatible_with=1):
+    def migrate(self, old): ...
+
+
+@contextmanager
+def new_and_held(has_manifest):
+    """Yield a new cluster that holds its migration. The first attempts to record a manifest may have failed."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not has_manifest:
+            patch.setattr(Manifests, "_ask", Mock(side_effect=NotAppliedError("no quorum")))
+        with deployed(Keeping) as sim:
+            patch.undo()
+            for server in sim.servers:
+                sim.gateway(server).versions.holds_migrations = True
+            assert (manifest_of(sim.cluster.leader().fsm.fsm) is not None) == has_manifest
+            yield sim
+
+
+@pytest.mark.parametrize(("has_manifest", "route"), [(True, "session"), (True, "apply"), (False, "session")])
+def test_new_cluster_that_holds_its_migration_refuses_a_field_until_an_old_caller_sets_it(
+    has_manifest, route
+):
+    with new_and_held(has_manifest) as sim:
+        red = Item(1, Color.RED)
+        for send in ROUTES[route], ROUTES["session"]:
+            assert kind_of(send, sim, Keeping.add, red)[0] == "ClassVersionTooLow"
+        assert [sim.call(Keeping.add, Item(1)), sim.call(New.add, red), sim.call(Keeping.add, red)] == [
+            1,
+            2,
+            3,
+        ]
+
+
+def test_compatible_call_records_the_first_manifest_instead_of_failing():
+    with new_and_held(has_manifest=False) as sim:
+        assert sim.call(Keeping.add, Item(1)) == 1
