@@ -358,8 +358,8 @@ UNSUPPORTED_ASSIGNMENT = StableText(
     "cannot set {} to a value of type {}, which cannot be stored in a snapshot. Use None, bool, int, float, "
     "str, bytes, list, dict, tuple or set. If it is a domain type such as a dataclass, an enum or Decimal, or a "
     "RetryCache, list it in the class statement: types=[...]. If the class already has data, do that in a new "
-    "class version, because this command must still fail when the log is replayed. Define a logger, a lock or "
-    "another resource in the class body instead",
+    "class version, because this command must still fail when the log is replayed. For a type such as Counter or "
+    "deque, assign one in __init__ too. Define a lock or another resource in the class body instead",
 )
 UNSTORABLE_ATTRIBUTE = StableText(
     "the attribute {} cannot be kept: {}", "cannot store the attribute {} in a snapshot: {}"

@@ -22,12 +22,13 @@ from ..domain.calls import (
 )
 from ..domain.class_versions import try_migration as try_class_migration
 from ..domain.execution import check_call, run_query, without_migration
+from ..domain.extended_types import has_extended_types
 from ..domain.fit import Difference
 from ..domain.machine import all_versions, class_version, is_machine, local_entry
 from ..domain.manifest_checks import unusable_terms
 from ..domain.replicated import Replicated
 from ..tracebacks import log_traceback
-from ..versions import INITIAL_VERSION, MANIFESTS, SQLITE_CALLS, SQLITE_KEYS, TYPED_CALLS
+from ..versions import EXTENDED_TYPES, INITIAL_VERSION, MANIFESTS, SQLITE_CALLS, SQLITE_KEYS, TYPED_CALLS
 from .sessions import Sessions
 
 
@@ -90,6 +91,8 @@ def required_version(fsm: FSM, data: bytes) -> int:
         return commands.required_version(data)
     if not is_machine(inner) or not is_typed(data):
         return INITIAL_VERSION
+    if has_extended_types(data):
+        return EXTENDED_TYPES
     if data.startswith(ONCE_PREFIX):
         return MANIFESTS if isinstance(inner, Replicated) else SQLITE_KEYS
     return TYPED_CALLS if isinstance(inner, Replicated) else SQLITE_CALLS

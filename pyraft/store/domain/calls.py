@@ -18,6 +18,7 @@ appears in the log.
 
 import inspect
 import re
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
@@ -142,11 +143,11 @@ class MethodSpec:
         if error is not None:
             if self.kind == "query":
                 error = as_query_error(error)
-            return None, for_remote_caller(error, self.schema.types)
+            return None, for_remote_caller(error, self.schema.extended_types)
         if not is_typed(data):
             return value if self._tuple_hint is None else with_tuples(value, self._tuple_hint), None
         try:
-            return self.schema.types.decode(value, is_result=True), None
+            return self.schema.extended_types.decode(value, is_result=True), None
         except (UnknownTypeError, ValueError) as problem:
             text = f"{self.name} has run, but this client cannot decode its result: {problem}"
             return None, CommandFailedError("ResultNotSendable", text)
@@ -229,7 +230,7 @@ def _copy_default(default: Any) -> Any:
 
     If commands shared and modified the default, a restart would reset it on one server only.
     """
-    is_mutable = isinstance(default, list | dict | set) or is_model_type(type(default))
+    is_mutable = isinstance(default, list | dict | set | deque) or is_model_type(type(default))
     return deepcopy(default) if is_mutable else default
 
 
@@ -355,7 +356,7 @@ def encode_once_forms(
         hashes = islice(_request_hashes(spec, call.arguments, given), _MAX_FORMS)
         return (pack_typed(call._replace(key=key_hash + request_hash)) for request_hash in hashes)
     # The generated fields of a model from the cluster count as given. The first form may run, so it keeps the model.
-    retry = call._replace(arguments=spec.schema.types.encode(bound, "request"))
+    retry = call._replace(arguments=spec.schema.extended_types.encode(bound, "request"))
     own = _request_hashes(spec, retry.arguments, given)
     first = next(own)
     # The first attempt may have generated them, or come from a client that leaves them out.
@@ -366,7 +367,7 @@ def encode_once_forms(
 
 def _request_hashes(spec: MethodSpec, arguments: list[Any], given: set[int]) -> Iterator[bytes]:
     """Yield the hash of a request, and then the other hashes that its first attempt may have had."""
-    types, seen = spec.schema.types, set()
+    types, seen = spec.schema.extended_types, set()
     for positions in _given_positions(spec, arguments, given):
         request = pack([spec.name, {position: arguments[position] for position in sorted(positions)}])
         for form in types.request_forms(request):
@@ -394,7 +395,7 @@ def _given_positions(spec: MethodSpec, arguments: list[Any], given: set[int]) ->
 
 def _is_default(spec: MethodSpec, position: int, plain: Any) -> bool:
     """Compare the encodings, because ``==`` confuses 0 with False, and the application may override it."""
-    default, types = spec.sent_default(position), spec.schema.types
+    default, types = spec.sent_default(position), spec.schema.extended_types
     if default is Parameter.empty:
         return False
     with suppress(Exception):  # Includes whatever a TypeCodec raises.
@@ -447,7 +448,7 @@ def _pack_call(spec: MethodSpec, arguments: list[Any]) -> bytes:
 
 def _typed_call(spec: MethodSpec, arguments: list[Any], stored: list[Any] | None = None) -> Call:
     try:
-        plain = spec.schema.types.encode(arguments, "storage", stored)
+        plain = spec.schema.extended_types.encode(arguments, "storage", stored)
     except (UnknownTypeError, ValueError) as error:
         raise ConfigError(f"cannot encode the arguments of {spec.name}: {error}") from error
     return Call(spec.name, plain, spec.schema.version, spec.schema.compatible_with)

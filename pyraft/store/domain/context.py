@@ -26,6 +26,7 @@ class CommandContext:
         self._clock = clock
         self._uuids = 0
         self._is_used = False
+        self._cluster_version = 0
 
     @property
     def index(self) -> int:

@@ -19,7 +19,7 @@ from .values import TypeTable, UnknownTypeError, is_own_copy
 def comparable_call(schema: Callable[[], Schema], log: Log, result: Any) -> bytes:
     """Return the bytes to compare for a ``@command`` that returned ``result`` to a local caller."""
     if not is_own_copy(result) and is_typed(log.data):
-        types = schema().types
+        types = schema().extended_types
         with suppress(UnknownTypeError, ValueError):  # A subclass has replaced the result.
             if type(result := types.encode(result)) in (list, dict):
                 return comparable_typed(types, pack_answer(result))

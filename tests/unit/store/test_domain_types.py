@@ -222,7 +222,7 @@ def test_domain_model_passes_the_conformance_check():
     [
         ([make_dataclass("Stray", [])()], r"Stray is not registered.*types=\[Stray\]"),
         (make_dataclass("Line", [], bases=(Line,), frozen=True)("tea", 1), "Line is not registered"),
-        (defaultdict(list), "defaultdict is not supported"),
+        (defaultdict(lambda: 1), "factory of a defaultdict must be one of list"),
     ],
 )
 def test_unknown_type_is_rejected_by_the_caller(value, text):

@@ -1,0 +1,87 @@
+"""The containers and value types of the standard library that need the cluster version ``EXTENDED_TYPES``.
+
+They have a table of their own, because whatever has failed in a stored log for lack of them must fail in its replay.
+The encoded forms are stored and compared between members, so they must never change.
+"""
+
+import re
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from decimal import Decimal
+from fractions import Fraction
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
+from pathlib import PosixPath, PurePosixPath, PureWindowsPath
+from typing import Any
+
+from .._encoding.codec import pack
+from .losses import note_newer_format
+from .values import BuiltInCodec, TypeTable
+
+_FACTORIES: dict[str | None, Any] = {None: None} | {
+    kind.__name__: kind for kind in (list, dict, set, bool, int, float, str, Decimal, Counter, deque)
+}
+_ADDRESSES = IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
+_TEXTS: list[Any] = [PosixPath, PurePosixPath, PureWindowsPath, *_ADDRESSES]
+_MAPS: list[Any] = [Counter, OrderedDict, frozendict]
+
+
+def _factory_name(value: defaultdict[Any, Any]) -> str | None:
+    name = getattr(value.default_factory, "__name__", None)
+    if _FACTORIES.get(name) is not value.default_factory:
+        raise ValueError(
+            f"the factory of a defaultdict must be one of {', '.join(filter(None, _FACTORIES))}. For another "
+            "default, use a dict and setdefault()"
+        )
+    return name
+
+
+_CODECS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    **{kind: (str, lambda text, kind=kind: kind("" + text)) for kind in _TEXTS},
+    **{kind: (lambda value: [dict(value.items())], lambda parts, kind=kind: kind(*parts)) for kind in _MAPS},
+    defaultdict: (
+        lambda value: [_factory_name(value), dict(value)],
+        lambda parts: defaultdict(_FACTORIES[parts[0]], parts[1]),
+    ),
+    deque: (lambda value: [list(value), value.maxlen], lambda parts: deque(*parts)),
+    # Parsing a text such as "1e999999999" from a client would block the state machine.
+    Fraction: (lambda value: [*value.as_integer_ratio()], lambda parts: Fraction(parts[0], parts[1] + 0)),
+    re.Pattern: (lambda value: [value.pattern, value.flags], lambda parts: re.compile(*parts)),
+}
+
+EXTENDED_NAMES = {kind: f"({kind.__name__})" for kind in _CODECS}
+"""The stored name of each type. No class of an application has such a name."""
+
+_PACKED_TAG = re.compile(b"|".join(re.escape(b"\x81" + pack(f"${name}")) for name in EXTENDED_NAMES.values()))
+
+
+def has_extended_types(packed: bytes) -> bool:
+    """Return whether an encoded call may contain one of these types."""
+    return packed.find(b"$(") >= 0 and _PACKED_TAG.search(packed) is not None
+
+
+def with_extended_types(types: TypeTable, is_digest: bool = False) -> TypeTable:
+    """Return a copy of ``types`` that has these types too. A codec of the application takes precedence."""
+    table = types.copy()
+    for kind, (encode, decode) in _CODECS.items():
+        if kind not in types.codecs:
+            if is_digest and kind in (Counter, defaultdict):
+                encode = partial(_without_defaults, table)
+            table.codecs[kind] = BuiltInCodec(kind, partial(_encode_and_note, encode), decode)
+            table.add(kind, EXTENDED_NAMES[kind])
+    return table
+
+
+def _encode_and_note(encode: Callable[[Any], Any], value: Any) -> Any:
+    note_newer_format(f"a value of type {type(value).__name__}")
+    return encode(value)
+
+
+def _without_defaults(table: TypeTable, value: Any) -> list[Any]:
+    """Return what no query can change. Looking up a missing key inserts it on one member, and alters the order."""
+    name = "int" if type(value) is Counter else _factory_name(value)
+    default = _FACTORIES[name]() if name else ...
+    keys = [key for key, item in value.items() if item != default]
+    is_plain = set(map(type, keys)) in ({str}, {int})
+    keys.sort(key=None if is_plain else lambda key: pack(table.encode(key, "digest")))
+    return [name, {key: value[key] for key in keys}]
