@@ -199,7 +199,7 @@ class MethodSpec:
         Raises:
             UnknownCallError: The method does not accept this number of arguments.
         """
-        if len(arguments) == self.positional == len(self.parameters):
+        if len(arguments) == self.positional == len(self.parameters) and Omitted not in map(type, arguments):
             return getattr(owner, self.name)(*arguments)
         if not self.accepts(len(arguments)):
             raise UnknownCallError(f"{self.name} with {len(arguments)} arguments")

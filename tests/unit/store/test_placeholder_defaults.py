@@ -49,6 +49,8 @@ def test_an_omitted_argument_differs_from_none_at_any_position(default):
         assert profile.apply(Log(index, 1, data=data)) == expected
     assert read_answer(run_query(profile, encode_call(cls.get, "email"))) == "a"
     assert read_answer(run_query(profile, encode_call(cls.get, "fax", "none"))) == "none"
+    with pytest.raises(CommandFailedError, match="KeyError"):
+        read_answer(run_query(profile, encode_call(cls.get, "fax")))
 
 
 def test_a_call_that_gives_every_argument_keeps_its_encoding():
