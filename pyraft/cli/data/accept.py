@@ -28,9 +28,11 @@ def accept(options: Namespace) -> int:
                 save_verdict(stable, None)
     finally:
         _restore_ownership(options.directory, options.directory)
-    print_out(
-        f"{printable(id)} will serve the state that its code computes at the next start. It refuses calls again if "
-        "the majority has another state, so accept the change on every member that refuses, and then run "
-        "`pyraft verify`"
+    advice = (
+        "No majority agrees, so accept no other member, and run `pyraft verify` once this one is up"
+        if verdict is not None and verdict.is_tie
+        else "It refuses calls again if the majority has another state, so accept the change on every member that "
+        "refuses, and then run `pyraft verify`"
     )
+    print_out(f"{printable(id)} will serve the state that its code computes at the next start. {advice}")
     return SUCCESS
