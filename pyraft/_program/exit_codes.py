@@ -1,6 +1,6 @@
 """The exit codes, from which a script or a service manager can determine whether a retry is safe."""
 
-from ..errors import ConfigError, CorruptStoreError, ReplicaDivergedError, StorageError
+from ..errors import ConfigError, CorruptStoreError, StorageError
 
 SUCCESS, NEGATIVE, USAGE, NOT_APPLIED, UNKNOWN, CORRUPT = range(6)
 """The exit codes 0 to 5.
@@ -15,7 +15,7 @@ def exit_code(failure: BaseException) -> int:
     cause: BaseException | None = failure
     while isinstance(cause, StorageError) and not isinstance(cause, CorruptStoreError):
         cause = cause.__cause__
-    return CORRUPT if isinstance(cause, CorruptStoreError | ReplicaDivergedError) else NEGATIVE
+    return CORRUPT if isinstance(cause, CorruptStoreError) else NEGATIVE
 
 
 def startup_exit_code(error: BaseException) -> int:

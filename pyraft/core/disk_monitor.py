@@ -3,8 +3,7 @@
 ``DiskSpaceMonitor`` warns that a disk is nearly full before a write fails. ``DirectoryMonitor`` checks once a
 second that a restart would still find the server's files. It runs on its own thread, ``pyraft-<id>-disk``,
 because a stalled disk or network file system can block it. One of its checks is ``SnapshotMonitor``, which
-replaces deleted snapshots while the state is still in memory. The thread also runs the check in
-divergence_monitor.py.
+replaces deleted snapshots while the state is still in memory.
 """
 
 import os

@@ -38,9 +38,7 @@ class Budget(VersionedFSM):
 def member(kind, directory, fsm):
     options = {"id": "n1", "fsm": fsm, "bootstrap": {"n1": "n1:1"}}
     options["transport"] = InmemTransport(InmemNetwork(), "n1:1")
-    options["config"] = Config(
-        heartbeat_timeout=0.05, election_timeout=0.05, leader_lease_timeout=0.05, stop_on_divergence=True
-    )
+    options["config"] = Config(heartbeat_timeout=0.05, election_timeout=0.05, leader_lease_timeout=0.05)
     return (
         Raft.open(directory, **options)
         if kind == "open"

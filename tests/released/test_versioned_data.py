@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from pyraft import ReplicaDivergedError
 from tests.released.make_versioned_data import KINDS, Budget, member
+from tests.support.clusters import eventually
 from tests.support.offline_commands import pyraft
 
 
@@ -34,17 +34,24 @@ def directory(request, recorded, tmp_path):
     return tmp_path / request.param
 
 
+def changed_replay(directory, fsm):
+    with member(directory.name, directory, fsm) as opened:
+        raft = opened if directory.name == "open" else opened.raft
+        last = raft.last_index
+        eventually(lambda: raft.applied_index >= last)
+        return raft.status().changed_replay
+
+
 def test_the_same_code_starts_with_every_outcome_compared(directory, capsys):
     report = pyraft(capsys, "check", directory, "--fsm", f"{__name__}:Budget", "--json").out
     assert json.loads(report)["compared_commands"] == 5
-    with member(directory.name, directory, fsm := Budget()):
-        assert fsm.spent == 88
+    assert changed_replay(directory, fsm := Budget()) is None
+    assert fsm.spent == 88
 
 
 @pytest.mark.parametrize("careless", [OtherResult, OtherException])
-def test_a_careless_change_is_refused(directory, careless, capsys):
+def test_a_careless_change_is_reported(directory, careless, capsys):
     pyraft(
         capsys, "check", directory, "--fsm", f"{__name__}:{careless.__name__}", "--min-compared", 9, code=5
     )
-    with pytest.raises(ReplicaDivergedError), member(directory.name, directory, careless()):
-        pass
+    assert changed_replay(directory, careless())

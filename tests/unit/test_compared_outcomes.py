@@ -5,10 +5,8 @@ import decimal
 import enum
 import json
 import shutil
-import threading
 import warnings
 from contextlib import suppress
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -19,7 +17,7 @@ from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands, extensions
 from pyraft.testing import check_fsm
 from tests.support import snapshot_histories as histories
-from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Recorder
 from tests.support.http_clusters import running
 from tests.support.offline_commands import pyraft
 
@@ -166,25 +164,6 @@ def test_a_recovery_stores_the_state_that_a_restart_would(tmp_path):
             raft.snapshot().result(WAIT_TIMEOUT)
         histories.recover(tmp_path, Rounding)
         assert stored_modes(tmp_path) == stored_modes(tmp_path / "restarted")
-
-
-def test_a_command_that_hangs_while_the_start_waits_is_named(tmp_path, caplog, monkeypatch):
-    class Stuck(Recorder):
-        def apply(self, log):
-            unblocked.wait()
-
-    write(tmp_path, Recorder, b"a")
-    monkeypatch.setattr("pyraft.core.coordination.progress._INTERVAL", 0.02)
-    unblocked = threading.Event()
-    raft = histories.member(tmp_path, Stuck, config=replace(histories.CONFIG, stop_on_divergence=True))
-    (start := threading.Thread(target=raft.start)).start()
-    try:
-        eventually(lambda: "unblocked.wait()" in caplog.text and "at entry 3" in caplog.text)
-        assert start.is_alive()
-    finally:
-        unblocked.set()
-        start.join()
-        raft.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_commands_say_what_they_have_left_open(tmp_path, capsys, monkeypatch):

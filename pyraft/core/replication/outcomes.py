@@ -169,7 +169,6 @@ class OutcomeCheck:
         """
         node = self._node
         if disputes != self._published:
-            # Store them first, because a report can stop this server.
             node.state.save_disputes(_encode(disputes) or b"[]")
             self._published = disputes
         reports = [
@@ -220,7 +219,7 @@ class PeerComparison:
         disputes = self._review(now) if self._check.disputes else ()
         if disputes != self._sent:
             self._sent, self._sent_since = disputes, now
-        # A report that names the leader may stop it, so the heartbeats must reach the other members first.
+        # A report that names the leader makes it give way, so the heartbeats must reach the other members first.
         is_sent = now - self._sent_since >= self._node.config.heartbeat_timeout / 2
         if is_sent or not involves(disputes, [self._node.id]):
             self._check.announce(disputes)

@@ -17,7 +17,6 @@ class Divergences:
         self._state = state
         self._on_new = on_new
         self._known: tuple[Divergence, ...] = ()
-        self.is_stopping = False  # While set, the server rejects probes; see divergence_monitor.py.
         state.on_configuration = self._on_configuration
 
     def report(self, divergence: Divergence) -> None:

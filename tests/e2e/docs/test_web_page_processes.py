@@ -126,7 +126,7 @@ def test_each_form_reaches_both_frameworks_and_runs_once(site, spawn, tmp_path):
     peers = {f"n{number}": port for number, port in enumerate(free_ports(3), 1)}
     members = [Process(tmp_path, id, free_ports(1)[0], peers) for id in peers]
     for member in members:
-        member.command += ["--fsm=seats:Seats", "--hold-migrations", "--stop-on-divergence"]
+        member.command += ["--fsm=seats:Seats", "--hold-migrations"]
     servers, forms = ",".join(member.clients for member in members), []
     webs = [SimpleNamespace(name=name, clients=free_addresses(1)[0]) for name in ("flask", "django")]
 

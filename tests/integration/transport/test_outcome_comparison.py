@@ -2,8 +2,7 @@
 
 import pytest
 
-from pyraft.errors import ReplicaDivergedError
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, eventually
 
 
 class Flaky(Recorder):
@@ -31,20 +30,20 @@ def test_exception_on_one_follower_is_reported_by_every_member(transport):
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_diverged_member_stops_and_serves_again_with_an_empty_disk(tmp_path, role):
-    with Cluster(root=tmp_path, settings=config(stop_on_divergence=True), fsm=Flaky) as cluster:
+def test_diverged_member_is_reported_until_it_returns_with_an_empty_disk(tmp_path, role):
+    with Cluster(root=tmp_path, fsm=Flaky) as cluster:
         leader = cluster.start().leader()
         odd = leader if role == "leader" else cluster.followers(leader)[0]
         others = cluster.followers(odd)
         odd.fsm.is_locked = True
         leader.raft.apply(b"+1").exception(WAIT_TIMEOUT)
 
-        eventually(lambda: isinstance(odd.raft.failure, ReplicaDivergedError), "the member stops")
+        eventually(lambda: odd.raft.status().divergences, "the member is reported")
+        cluster.stop(odd.id)
         cluster.write(among=[member.id for member in others])
         eventually(lambda: all(m.raft.status().divergences for m in others), "a heartbeat has informed each")
         assert [d.members for member in others for d in member.raft.status().divergences] == [(odd.id,)] * 2
 
-        cluster.stop(odd.id)
         cluster.wipe(odd.id)
         cluster.start(odd.id)
         eventually(lambda: odd.fsm.applied == others[0].fsm.applied, "the member has caught up")

@@ -11,7 +11,6 @@ from pyraft import (
     Log,
     RaftShutdownError,
     ReadTimeoutError,
-    ReplicaDivergedError,
     Sessions,
     UnsupportedProtocolError,
     VersionedFSM,
@@ -19,7 +18,6 @@ from pyraft import (
 from pyraft.messages import AskRequest
 from pyraft.store import extensions
 from pyraft.testing import SimCluster
-from pyraft.testing.checkers.shutdown import ShutdownChecker
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm, encode_command
 from tests.support.write_scripts import Journal, WriteScript
 
@@ -97,13 +95,11 @@ def test_members_report_only_a_result_that_differs(base, way):
 @WAYS
 @pytest.mark.parametrize("base", [Single, Batching])
 @pytest.mark.usefixtures("hidden_sessions")  # The entry that raises the version would shift the indexes.
-def test_a_changed_replay_does_not_start_and_the_previous_code_repairs_it(base, way, monkeypatch):
-    monkeypatch.setattr(
-        ShutdownChecker, "check_failure", lambda *_: None
-    )  # It would end the run at the refusal.
-    with Releases(base, way, stop_on_divergence=True) as cluster:
-        with pytest.raises(ReplicaDivergedError, match="entry 3"):
-            cluster.deploy("n1", CHANGED)
+def test_a_changed_replay_is_reported_and_the_previous_code_repairs_it(base, way):
+    with Releases(base, way) as cluster:
+        cluster.deploy("n1", CHANGED)
+        cluster.run(2)
+        assert cluster.servers["n1"].raft.status().changed_replay == (3, 3)
         cluster.deploy("n1", EQUAL)
         cluster.write()
         assert not cluster.reports()

@@ -103,13 +103,12 @@ def test_stall_is_reported_without_a_stack(failing, monkeypatch):
     "check",
     [
         "pyraft.core.coordination.missed_entries.MissedEntries.check",
-        "pyraft.core.divergence_monitor.DivergenceMonitor.check",
         "pyraft.core.disk_monitor.SnapshotMonitor.check",
     ],
 )
 def test_check_of_the_data_still_stops_the_server(check, failing, monkeypatch, tmp_path):
     monkeypatch.setattr("pyraft.core.disk_monitor.CHECK_INTERVAL", 0.01)
     monkeypatch.setattr(check, failing)
-    with Cluster(["observed"], root=tmp_path, settings=config(stop_on_divergence=True)) as cluster:
+    with Cluster(["observed"], root=tmp_path) as cluster:
         raft = cluster.start("observed").members["observed"].raft
         assert "injected" in str(eventually(lambda: raft.failure, "the server stops"))
