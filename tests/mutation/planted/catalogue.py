@@ -25,6 +25,7 @@ from . import (
     snapshots,
     stale_state,
     state_machines,
+    verdicts,
     wakeups,
 )
 from .suite import Suite
@@ -47,4 +48,5 @@ SUITES: tuple[Suite, ...] = (
     *restarts.SUITES,
     *stale_state.SUITES,
     *admissions.SUITES,
+    *verdicts.SUITES,
 )

@@ -1,0 +1,66 @@
+"""Mutants that each make a member serve a wrong state, or refuse a right one."""
+
+from .suite import Suite
+
+VERDICTS = Suite(
+    "a verdict applies to the state that was compared, and lasts until evidence against it arrives",
+    ("tests/sim/safety/test_verdicts.py",),
+    (
+        ("verdict-outlasts-a-snapshot", "core/apply/refusal.py", " and verdict.at >= self._replaced_at", ""),
+        (
+            "snapshot-ends-later-verdicts",
+            "core/apply/refusal.py",
+            "self._replaced_at = index",
+            "self._replaced_at = 1 << 64",
+        ),
+        (
+            "late-acquittal-counts",
+            "core/verification.py",
+            "if result.index <= self._verdict_index:",
+            "if False:",
+        ),
+        (
+            "doubted-members-outvote",
+            "core/verification.py",
+            "id in group and id not in in_doubt",
+            "id in group",
+        ),
+        (
+            "restart-ends-a-verdict-on-snapshots",
+            "core/judgment.py",
+            " and _has_right_outcomes(node, verdict):",
+            ":",
+        ),
+        ("earlier-hash-convicts", "core/apply/replay.py", " and self._found[0] <= at:", ":"),
+    ),
+)
+
+TIES = Suite(
+    "if no majority agrees, one state is served",
+    ("tests/sim/safety/test_ties.py",),
+    (
+        (
+            "refusing-member-is-chosen",
+            "core/judgment.py",
+            ' and not response.get("is_refusing", response.get("is_in_doubt"))',
+            "",
+        ),
+        ("nonvoter-is-chosen", "core/judgment.py", "if configuration.is_voter(id) and not", "if not"),
+        ("doubted-state-is-chosen", "core/judgment.py", "return not is_suspect, sum", "return True, sum"),
+        (
+            "chosen-member-keeps-its-lost-tie",
+            "core/judgment.py",
+            "if is_chosen and refusal.has_lost_tie:",
+            "if False:",
+        ),
+        ("loser-completes-no-majority", "core/verification.py", " and not refusal.has_lost_tie)", ")"),
+        (
+            "outvoted-results-keep-the-chosen-member-from-leading",
+            "core/leader/availability.py",
+            "needs_majority and _do_most_refuse(node)",
+            "False",
+        ),
+    ),
+)
+
+SUITES = (VERDICTS, TIES)
