@@ -8,7 +8,7 @@ n1, n2 and n3 in separate terminals, each with its own directory and port:
 
 Then change a flag through any member:
 
-    pyraft put --servers unix:$HOME/flags/n1/member.sock flags/new-checkout true
+    pyraft put --servers $HOME/flags/n1 flags/new-checkout true
     curl http://127.0.0.1:8002/checkout
 """
 

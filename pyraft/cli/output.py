@@ -196,14 +196,21 @@ class ProgressLine:
     """A counter that shows a progress line on standard error if that is a terminal."""
 
     def __init__(
-        self, label: str, total: int, describe: Callable[[int], str] | None = None, logs: bool = False
+        self,
+        label: str,
+        total: int,
+        describe: Callable[[int], str] | None = None,
+        logs: bool = False,
+        on_done: Callable[[], None] | None = None,
     ) -> None:
         """Start at 0 of ``total``, which is 0 if it is unknown.
 
         Args:
             describe: Formats an amount. By default, the amounts are bytes.
             logs: Whether to print a line every few seconds if standard error is not a terminal.
+            on_done: Called once ``total`` is reached. It may print, because the line is cleared first.
         """
+        self._on_done = on_done
         self._describe = describe or format_size
         self._log_at = time.monotonic() + _LOG_INTERVAL if logs else inf
         self._label = label
@@ -220,6 +227,9 @@ class ProgressLine:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._clear()
+
+    def _clear(self) -> None:
         if self._printed_at:
             print(end=_CLEAR, file=sys.stderr, flush=True)
 
@@ -227,7 +237,10 @@ class ProgressLine:
         """Record ``count`` more bytes or items."""
         self._done += count
         now = time.monotonic()
-        if now - self._printed_at >= _PROGRESS_INTERVAL and sys.stderr.isatty():
+        if self._on_done is not None and self._done >= self._total:
+            self._clear()
+            self._on_done()
+        elif now - self._printed_at >= _PROGRESS_INTERVAL and sys.stderr.isatty():
             self._printed_at = now
             print(_CLEAR + self._text(), end="", file=sys.stderr, flush=True)
         elif now >= self._log_at and not self._printed_at:

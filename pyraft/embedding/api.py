@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from typing import Any, Literal, cast
 from weakref import finalize
 
-from .._addresses import check_member_port, split_address
+from .._addresses import MEMBER_SOCKET, check_member_port, split_address
 from .._advice import TLS_WITH_TRANSPORT
 from ..client import Client
 from ..config import Config
@@ -24,7 +24,6 @@ from .attachment import MemberAttachment
 from .protocol import (
     FSM_NAME,
     LOG,
-    MEMBER_SOCKET,
     PARTS,
     STORE_ONLY,
     SUPERVISOR_LOCK,

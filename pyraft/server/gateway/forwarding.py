@@ -12,6 +12,7 @@ from functools import partial
 from math import inf
 
 from ...configuration import Server
+from ...core.app_rpc import NoListenerError
 from ...core.forwarding.forwarder import Batch, Forwarder, timeout_error
 from ...errors import NotAppliedError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ...futures import RaftFuture
@@ -46,6 +47,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
         self._max_batch = max_batch
         self._number = 0  # of the latest request
         self._slots: dict[Batch[PendingProposal], int] = {}
+        self._unserved_term = 0  # The term of the latest response, if its leader had no gateway.
 
     def put(self, pending: PendingProposal, may_wait: bool = False) -> None:
         pending.size = 64 + sum(len(field) for field in pending.fields if isinstance(field, bytes | str))
@@ -81,6 +83,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
 
     def _on_response(self, batch: Batch[PendingProposal], response: RaftFuture[bytes]) -> None:
         del self._slots[batch]
+        self._unserved_term = batch.term if isinstance(response.exception(), NoListenerError) else 0
         retries = []
         for pending, outcome in zip(batch.proposals, _outcomes(response, len(batch.proposals)), strict=True):
             if outcome.kind == NOT_LEADER or pending.should_retry(outcome, self._node.runtime.now):
@@ -91,6 +94,14 @@ class ProposalForwarder(Forwarder[PendingProposal]):
         has_failed = response.exception() is not None
         if retries or has_failed:
             self._back_off(batch.term, has_failed)
+
+    def _known_cause(self) -> str | None:
+        if (leader := self._raft.leader_id) is None or self._raft.term != self._unserved_term:
+            return None
+        return (
+            f"the leader {leader} is starting or stopping, or its program serves neither clients nor operators. "
+            "See pyraft.server.serve_operators"
+        )
 
     def _unsupported_error(self, leader: Server, cause: BaseException) -> RaftError:
         return UnsupportedProtocolError(

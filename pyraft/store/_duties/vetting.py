@@ -5,7 +5,7 @@ from typing import Any
 
 from ...errors import ConfigError, UnsupportedProtocolError
 from ...futures import RaftFuture
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from .. import Sessions
 from .._sessions.dispatch import class_versions, is_store
@@ -18,6 +18,7 @@ from .survey import (
     PROBE_TIMEOUT,
     Description,
     Features,
+    Survey,
     describe_features,
     find_lacking,
     has_class,
@@ -36,6 +37,7 @@ class Vetting:
         self._versions = versions
         self._runtime = runtime
         self._surveyor = versions.surveyor
+        self._internals = RaftInternals(raft)
         SessionsInternals(sessions).guard_restores(self._check_restore)
 
     def _then(self, first: RaftFuture[Any], step: Callable[[RaftFuture[Any]], Any]) -> RaftFuture[Any]:
@@ -112,16 +114,29 @@ class Vetting:
             )
         return ""
 
-    def _check_restore(self, version: int, enables_store: bool) -> None:
+    def _check_restore(self, version: int, enables_store: bool, needs_more: bool) -> None:
         """Reject a restore that changes a version, enables the store or brings keys, if members would stop at it.
 
         Only the loaded backup shows what it needs, so this runs on the FSM thread and blocks it for the surveys.
         A restore often follows a disaster, so members that are down do not prevent it while a quorum responds.
+        A backup that founds a cluster is always checked, against every voter: no state shows what they can load.
 
         Raises:
             UnsupportedProtocolError: If the restore is rejected. The message names the members.
         """
-        survey = self._wait_for(self._surveyor.survey())
+        addresses: Mapping[str, str | None]
+        if (members := self._internals.first_members) is not None:
+            addresses = {member.id: member.address for member in members.servers}
+            survey = Survey(members, self._wait_for(self._surveyor.probe(addresses)))
+            if ids := [voter.id for voter in members.voters if survey.descriptions[voter.id] is None]:
+                raise UnsupportedProtocolError(
+                    f"{', '.join(ids)} did not report what its code can load; retry"
+                )
+        elif needs_more:
+            survey = self._wait_for(self._surveyor.survey())
+            addresses = dict.fromkeys(survey.descriptions)
+        else:
+            return
         may_be_silent = survey.descriptions if survey.has_quorum() else ()
         lacking = find_lacking(Features(version, store=enables_store), survey.descriptions, may_be_silent)
         if any(lacking):
@@ -134,7 +149,7 @@ class Vetting:
             raise UnsupportedProtocolError(
                 f"its state has class version {loaded}, which is missing on {', '.join(ids)}. Deploy that class there"
             )
-        running = dict.fromkeys(id for id, about in survey.descriptions.items() if about)
+        running = {id: addresses[id] for id, about in survey.descriptions.items() if about}
         if ids := self._wait_for(self._find_lacking_keys(running)):
             raise UnsupportedProtocolError(f"its state {_HAS_KEYS} {', '.join(ids)}")
 

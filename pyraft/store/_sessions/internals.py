@@ -86,10 +86,11 @@ class SessionsInternals:
         """Return an entry that applies ``command`` to the store, be that the state machine or beside it."""
         return Log(data=command, extensions=b"" if self._sessions._side is None else extensions.do_in_store())
 
-    def guard_restores(self, check: Callable[[int, bool], None]) -> None:
-        """Call ``check`` on the FSM thread before a restore changes a version, enables the store or brings keys.
+    def guard_restores(self, check: Callable[[int, bool, bool], None]) -> None:
+        """Call ``check`` on the FSM thread once a restore has loaded the backup. It raises to reject the restore.
 
-        It receives the version and whether the store would be enabled, and raises to reject the restore.
+        It receives the cluster version, whether the store would be enabled, and whether the backup may need more of
+        the members than the replaced state did: it changes a version, enables the store or brings keys.
         """
         self._sessions._check_upgrade = check
 

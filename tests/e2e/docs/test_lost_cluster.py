@@ -16,7 +16,7 @@ from hashlib import sha256
 import pytest
 import yaml
 
-from pyraft import Client, Config, Raft, RaftError, command
+from pyraft import Client, Raft, RaftError, command
 from pyraft.cli import serve
 from pyraft.cli.main import make_parser
 from pyraft.store import SqliteFSM, Store, commands
@@ -34,7 +34,7 @@ def code_of(page):
     return [block.code.replace("\\\n", "") for block in blocks_of(text, page)]
 
 
-RESTORE, SCRIPT, PRIVATE, ADD, POD_RESTORE = code_of("replace-a-lost-cluster.md")
+FOUND, POD_FOUND = code_of("replace-a-lost-cluster.md")
 QUORUM = code_of("recover-from-quorum-loss.md")
 GAP = 10**15
 BEYOND_LOOPBACK = "import pyraft._open; pyraft._open.is_loopback_address = lambda address: False"
@@ -177,12 +177,9 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
         for refused in "put colour blue", "get colour --max-age inf", "backup empty.backup --max-age inf":
             assert cli(f"pyraft {refused} --timeout 0.5")[0] in (3, 4)
 
-        clients.close()
-        assert (writes, holds, leaderships()) == before
-        for line in RESTORE.splitlines():
-            assert cli(line)[0] == 0
         eventually(lambda: time.monotonic() > lost_at + ttl and holds[-1].lost.done(), "the TTL has passed")
-        start_clients()
+        assert (writes, holds, leaderships()) == before
+        assert cli(FOUND)[0] == 0  # The clients keep running.
         eventually(lambda: writes[-1] > GAP, "the writer has returned")
         eventually(lambda: storage.highest > GAP, "the resource has accepted the new holder")
 
@@ -191,33 +188,6 @@ def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_p
         assert min(writes[len(old_writes) :]) > GAP > max(old_writes)
         assert leaderships()[-1] > GAP > max(old_leaderships)
         assert cli("pyraft get colour --servers n3.example:7100") == (0, "red")
-
-
-@pytest.mark.slow
-def test_script_restores_the_directory_of_an_own_program(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    private, *addresses = free_addresses(3)
-    members = dict(zip(IDS, addresses, strict=False))
-
-    def member(directory, id, voters, **settings):
-        config = Config(**settings)
-        return Raft.open(directory, id=id, fsm=Store(), address=members[id], bootstrap=voters, config=config)
-
-    with member("lost", "n1", {"n1": members["n1"]}) as raft:
-        raft.apply(commands.add("orders"), WAIT_TIMEOUT, forward=True).result()
-        raft.backup("night.backup").result()
-    local = {
-        "myapp import": "pyraft.store import Store as",
-        "/var/lib/pyraft": "n1",
-        "127.0.0.1:7006": private,
-    }
-
-    with member("n2", "n2", members, allow_new_cluster=False) as waiting:
-        exec(localize(SCRIPT, local), {})
-        with member("n1", "n1", members, allow_new_cluster=False) as raft:
-            assert next(iter(raft.leaderships())).token > GAP
-            raft.change_members(members).result()
-            assert waiting.read(lambda store: store.get("orders"), timeout=WAIT_TIMEOUT).result()
 
 
 @pytest.mark.slow
@@ -245,8 +215,7 @@ class Members:
 
     def __init__(self, stack, options=""):
         named = [f"{id}.example:{port}" for port in (7100, 7000) for id in IDS]
-        named += ["127.0.0.1:7106", "127.0.0.1:7006"]
-        self.local = dict(zip(named, free_addresses(8), strict=True)) | {"/var/lib/pyraft": "n1"}
+        self.local = dict(zip(named, free_addresses(6), strict=True)) | {"/var/lib/pyraft": "n1"}
         self.stack, self.options, self.running = stack, options, {}
 
     def words(self, line):
@@ -266,11 +235,6 @@ class Members:
         return self.serve(
             f"pyraft serve {id} --id {id} --clients {id}.example:7100 --members {members} {setting}"
         )
-
-    def start_in_private(self):
-        server = self.serve(PRIVATE.splitlines()[0])
-        server.raft.read_index(WAIT_TIMEOUT).result()
-        return server
 
     def lose(self, id):
         self.running.pop(id).stop()
@@ -298,18 +262,13 @@ def test_members_that_lost_their_disks_in_turn_join_the_replacement(tmp_path, mo
         members.lose("n3")
         members.start("n3", CLOSED)
 
-        members.lose("n1")
-        with members.start_in_private() as private:
-            assert private.raft.term < term
-            members.run(PRIVATE.splitlines()[1])
-        members.start("n1", CLOSED)
-        members.run(ADD)
+        members.run(FOUND.replace("/var/lib/pyraft", "n3"))
         status = "pyraft status --strict --servers n1.example:7100"
 
         eventually(lambda: run_cli(members.words(status), {})[0] == 0, "all have caught up", pause=0.2)
         for server in members.running.values():
             assert server.client(timeout=WAIT_TIMEOUT).get("colour").result().value == b"red"
-        members.lose("n1")
+        members.lose("n3")
         assert waiting[1].client(timeout=WAIT_TIMEOUT).put("colour", b"blue").result() > GAP
 
 
@@ -326,7 +285,8 @@ def test_tokens_rise_after_the_import_of_a_members_database(tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     with ExitStack() as stack:
         members = Members(stack, f"--fsm {__name__}:Orders --store")
-        with members.start_in_private() as lost, lost.client(timeout=WAIT_TIMEOUT) as client:
+        with members.start("n1", voters=["n1"]) as lost, lost.client(timeout=WAIT_TIMEOUT) as client:
+            lost.raft.read_index(WAIT_TIMEOUT).result()
             lost.raft.backup("early.backup").result(WAIT_TIMEOUT)
             lost.raft.restore("early.backup", advance=10**9).result(WAIT_TIMEOUT)
             assert client.call(Orders.place).result() == 1
@@ -336,10 +296,10 @@ def test_tokens_rise_after_the_import_of_a_members_database(tmp_path, monkeypatc
             db.execute("VACUUM INTO 'copy.db'")
         members.lose("n1")
 
-        with members.start_in_private():
-            members.run(PRIVATE.splitlines()[1].replace("night.backup", "copy.db"))
+        replacement = members.start("n1", CLOSED, ["n1"])
+        members.run(FOUND.replace("night.backup", "copy.db"))
 
-        with members.start("n1", CLOSED).client(timeout=WAIT_TIMEOUT) as client:
+        with replacement.client(timeout=WAIT_TIMEOUT) as client:
             assert client.call(Orders.place).result() == 2
             assert client.lock("job").acquire().result().token > token
 
@@ -446,7 +406,7 @@ def test_pods_are_restored_with_the_command_line_of_the_stateful_set(tmp_path):
         pods.lose_volumes(*pods.names)
         pods.wait_for_report(first, "very first start")
 
-        pods.run(first, POD_RESTORE)
+        pods.run(first, POD_FOUND.removeprefix(f"kubectl exec {first} -- "))
 
         pods.check_outcome()
 

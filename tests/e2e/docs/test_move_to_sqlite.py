@@ -4,14 +4,17 @@ import os
 import shlex
 import subprocess
 import sys
+from contextlib import ExitStack
 from decimal import Decimal
 from uuid import uuid4
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT
+from pyraft.server import Server
+from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.doc_pages import BLOCKS
 from tests.support.http_clusters import agreed_leader, running
+from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
 
 PAGE = [block for block in BLOCKS if "replicate-a-domain-model" in block.place]
@@ -19,9 +22,9 @@ SHOP, MOVE = (block.code for block in PAGE if "class Shop(" in block.code or "cl
 EXPORT, LOAD = (block.code for block in PAGE if block.language == "sh")
 
 
-def shell(script, name, servers):
+def shell(script, **variables):
     program = f'pyraft() {{ {shlex.quote(sys.executable)} -m pyraft "$@"; }}\n{script}'
-    variables = {"PYTHONPATH": str(PROJECT), name: ",".join(server.clients for server in servers)}
+    variables["PYTHONPATH"] = str(PROJECT)
     done = subprocess.run(
         ["sh", "-ec", program],
         env=os.environ | variables,
@@ -50,10 +53,16 @@ def test_the_steps_move_the_state_and_leave_behind_what_the_page_says(tmp_path, 
         last_index = agreed_leader(servers).raft.last_index
 
         page["export"](client, "shop.db")
-        shell(EXPORT, "OLD", servers)
+        shell(EXPORT, OLD=",".join(server.clients for server in servers))
 
-    with running(tmp_path / "new", store=True, each=lambda id: {"fsm": new()}) as servers:
-        shell(LOAD, "NEW", servers)
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    with ExitStack() as stack:
+        options = {"clients": "127.0.0.1:0", "bootstrap": members, "config": config(allow_new_cluster=False)}
+        servers = [
+            stack.enter_context(Server(id, id=id, address=address, fsm=new(), store=True, **options))
+            for id, address in members.items()
+        ]
+        shell(LOAD, NEW="n1")
 
         client = agreed_leader(servers).client(timeout=WAIT_TIMEOUT)
         assert client.call(new.get, order.id).result() == order

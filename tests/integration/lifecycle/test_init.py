@@ -145,7 +145,7 @@ def test_command_is_quoted_and_absolute(tmp_path, monkeypatch):
 
 
 def test_command_before_the_start_creates_nothing(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("pyraft.cli.init._START_SECONDS", 0.1)
+    monkeypatch.setattr("pyraft.cli.init.START_SECONDS", 0.1)
     for directory in tmp_path, tmp_path / "missing":
         assert "Start all members first" in refusal(capsys, directory)
     assert not list(tmp_path.iterdir())

@@ -15,7 +15,7 @@ import uvicorn
 from pyraft.server import App
 from pyraft.server.http import protocol
 from pyraft.server.http.routes import _describe_members
-from pyraft.server.server import _http_server
+from pyraft.server.http.serving import http_server
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import any_follower, running, send_http
 
@@ -344,7 +344,7 @@ def test_server_uses_only_options_of_the_oldest_supported_uvicorn(server, monkey
             super().__init__(*arguments, **options)
 
     monkeypatch.setattr(uvicorn, "Config", Config)
-    _http_server(server._app, None)
+    http_server(server._app, None)
     assert used_options
     assert used_options - set(UVICORN_0_34.split()) == set()
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from pyraft import Client
-from pyraft.server import server as server_module
+from pyraft.server.http import serving
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
@@ -46,7 +46,7 @@ def test_server_responds_if_gevent_has_patched_only_sockets(tmp_path):
 
 @pytest.fixture
 def short_grace(monkeypatch):
-    monkeypatch.setattr(server_module, "_CANCEL_SECONDS", 0.01)
+    monkeypatch.setattr(serving, "_CANCEL_SECONDS", 0.01)
 
 
 def test_stop_with_an_idle_tls_connection_logs_no_error(tmp_path, short_grace, caplog):
@@ -65,7 +65,7 @@ def test_stop_that_interrupts_a_request_logs_an_error(short_grace, caplog):
         runner.should_exit = True
         await asyncio.Event().wait()
 
-    runner = server_module._http_server(hang, None)
+    runner = serving.http_server(hang, None)
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         socket.create_connection(listener.getsockname()) as caller,

@@ -1,0 +1,58 @@
+"""Set up uvicorn for an ``App``. Only the calls need the ``server`` extra, not the import of this module."""
+
+lazy import ssl
+
+lazy import uvicorn
+
+from ...errors import ConfigError
+from .app import App
+lazy from .metrics import import_prometheus
+lazy from .protocol import HttpProtocol
+lazy from .runner import HttpRunner
+
+STOP_SECONDS = 10.0
+"""Seconds that a stop waits for a thread."""
+_KEEP_ALIVE_SECONDS = 30
+_CANCEL_SECONDS = 2
+"""Seconds that in-flight requests get to finish at shutdown."""
+
+
+def check_extra() -> None:
+    """Raise ``ConfigError`` unless the ``server`` extra is installed."""
+    try:
+        import httptools  # noqa: F401  (uvicorn needs it for its fast parser)
+        import uvicorn  # noqa: F401
+    except ImportError as error:
+        raise ConfigError(
+            f"the HTTP server requires the package {error.name}, which is not installed: pip install "
+            "'pyraft-consensus[server]'"
+        ) from error
+
+
+def http_server(app: App, tls_context: ssl.SSLContext | None) -> uvicorn.Server:
+    """Return a server whose ``run`` serves ``app`` on the sockets that it is given."""
+    # The HTTP thread would otherwise import these modules on first use, while the application is running.
+    import concurrent.futures.thread  # noqa: F401
+
+    import uvicorn.loops.asyncio
+
+    class EmbeddedConfig(uvicorn.Config):  # type: ignore[misc]
+        def configure_logging(self) -> None:
+            """Leave logging alone: uvicorn's loggers and level names are shared by the whole process."""
+
+    import_prometheus()
+    config = EmbeddedConfig(
+        app,
+        loop="asyncio",
+        http=HttpProtocol,
+        ws="none",
+        lifespan="off",
+        workers=1,  # Otherwise uvicorn reads the host application's WEB_CONCURRENCY.
+        proxy_headers=False,
+        server_header=False,
+        timeout_keep_alive=_KEEP_ALIVE_SECONDS,
+        timeout_graceful_shutdown=_CANCEL_SECONDS,
+    )
+    config.load()
+    config.ssl = tls_context
+    return HttpRunner(config)
