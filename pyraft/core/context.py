@@ -408,6 +408,7 @@ class NodeContext(NodeServices):
     def log_configuration_change(self, before: Configurations) -> None:
         """Log the latest configuration if it differs from the one in ``before``."""
         current = self.state.configurations
+        self.problems.record_membership(before)
         if current.latest_index != before.latest_index:
             members = ", ".join(
                 f"{display_name(s.id)}@{display_name(s.address)}({s.suffrage.name})"

@@ -123,6 +123,7 @@ QUICK = (
     "tests/sim/scenarios/test_group_commit.py",
     "tests/sim/scenarios/test_healthy_clusters.py",
     "tests/sim/scenarios/test_long_log.py",
+    "tests/sim/scenarios/test_removed_member.py",
     "tests/sim/scenarios/test_silent_member.py",
     "tests/sim/scenarios/test_stuck_join.py",
     "tests/sim/scenarios/test_wrong_state.py",

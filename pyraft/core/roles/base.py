@@ -5,7 +5,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 from ...configuration import Server
-from ...errors import CantBootstrapError, NodeFailedError, NotLeaderError, TransportError
+from ...errors import CantBootstrapError, NodeFailedError, TransportError
 from ...messages import (
     AppendEntriesRequest,
     RequestVoteRequest,
@@ -82,11 +82,7 @@ def reject_proposals(node: NodeContext) -> None:
     """Fail all queued proposals with ``NotLeaderError``."""
     node.proposals.channel.clear()
     waiting = node.proposals.take(node.config.max_proposals, node.config.max_proposal_bytes)
-    leader_id, address = node.state.leader or (None, None)
-    node.notifier.fail(
-        futures_of(waiting),
-        lambda: NotLeaderError(node.id, leader_id, address),
-    )
+    node.notifier.fail(futures_of(waiting), node.problems.not_leader_errors())
     if len(node.proposals):
         node.proposals.channel.poke()
 
@@ -98,11 +94,7 @@ def reject_bootstrap(node: NodeContext, event: BootstrapRequested, reason: str) 
 
 def reject_request(node: NodeContext, event: LeaderRequest | LeaderQuery) -> None:
     """Fail a request that only the leader can serve with ``NotLeaderError``."""
-    leader_id, address = node.state.leader or (None, None)
-
-    def not_leader() -> NotLeaderError:
-        return NotLeaderError(node.id, leader_id, address)
-
+    not_leader = node.problems.not_leader_errors()
     if isinstance(event, LeaderRequest):
         node.notifier.fail([event.future], not_leader)
     else:

@@ -146,7 +146,7 @@ class DirectCalls:
         return is_disabled_call(self._sessions, data)
 
     def _why_disabled(self) -> str:
-        return (
+        return self._internals.removal() or (
             _DISABLED
             if self._raft.leader_id
             else "this server knows no leader. Nothing was changed; see its status"
@@ -157,7 +157,7 @@ class DirectCalls:
         deadline = call.arrived_at + _LEADERLESS_SECONDS if call.deadline == inf else call.deadline
         may_wait = self._runtime.now() < deadline and self._raft.state is not RaftState.SHUTDOWN
         with self._lock:
-            if may_wait and not self._is_stopped:
+            if may_wait and not self._is_stopped and not self._internals.removal():
                 self._is_parked = True
                 return True
         if self._claim(call.future):
@@ -188,6 +188,8 @@ class DirectCalls:
         return True
 
     def _may_wait(self, call: _Waiting) -> bool:
+        if self._internals.removal():
+            return False
         has_no_hope = call.deadline == inf and self._raft.leader_id is None
         return self._runtime.now() < (call.arrived_at + _LEADERLESS_SECONDS if has_no_hope else call.deadline)
 

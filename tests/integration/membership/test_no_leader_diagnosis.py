@@ -4,10 +4,14 @@ import re
 import subprocess
 import sys
 import textwrap
+from functools import partial
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, eventually, shorten_timers
+from pyraft import Raft, Replicated, Store, command, query
+from pyraft.store import encode_call
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, config, eventually, shorten_timers
+from tests.support.http_clusters import agreed_leader, any_follower, running
 from tests.support.ports import free_addresses
 from tests.support.project import without_pauses
 
@@ -81,6 +85,55 @@ def test_server_removed_while_down_reports_that_it_is_not_a_member():
         shorten_timers(gone.raft)
 
         eventually_reports(gone, f"call add_voter({gone.id!r}", f"does not include {gone.id}")
+
+
+class Till(Replicated):
+    def __init__(self):
+        super().__init__()
+        self.total = 0
+
+    @command
+    def add(self, amount: int) -> int:
+        self.total += amount
+        return self.total
+
+    @query
+    def current(self) -> int:
+        return self.total
+
+
+def test_removed_server_tells_the_callers_of_a_class_and_its_clients(tmp_path):
+    with running(tmp_path, 3, lambda id: {"fsm": Till()}) as servers:
+        leader, gone = agreed_leader(servers), any_follower(servers)
+        leader.raft.remove_server(gone.raft.config.local_id).result(WAIT_TIMEOUT)
+        shorten_timers(gone.raft)
+        eventually(lambda: gone.raft.leader_id is None, "the leader has left the server alone")
+        call = gone.raft.apply(encode_call(Till.add, 1), 3600, forward=True)
+        assert "was removed" in str(call.exception(WAIT_TIMEOUT))
+        with gone.client(timeout=1) as client:
+            eventually(
+                lambda: "was removed" in str(client.call(Till.current).exception()), "a client is told"
+            )
+
+
+@pytest.mark.parametrize("is_reached", [False, True])
+def test_leader_reports_a_stored_address_only_if_it_does_not_reach_it(tmp_path, is_reached):
+    stored, moved, other = free_addresses(3)
+    open_member = partial(Raft.open, config=config())
+    with open_member(tmp_path / "n1", id="n1", fsm=Store(), address=stored, bootstrap={"n1": stored}) as raft:
+        raft.read_index(WAIT_TIMEOUT).result()
+    address = stored.replace("127.0.0.1", "localhost") if is_reached else moved
+    with (
+        open_member(tmp_path / "n1", id="n1", fsm=Store(), address=address) as raft,
+        open_member(tmp_path / "n2", id="n2", fsm=Store(), address=other),
+    ):
+        raft.read_index(WAIT_TIMEOUT).result()
+        assert not raft.status().problems
+        raft.add_voter("n2", other).result(WAIT_TIMEOUT)
+        if not is_reached:
+            assert f"call add_voter('n1', {moved!r})" in "".join(raft.status().problems)
+            raft.add_voter("n1", moved).result(WAIT_TIMEOUT)
+        eventually(lambda: not raft.status().problems, "the stored address reaches the leader")
 
 
 @pytest.mark.parametrize("role", ["voter", "non-voter"])
