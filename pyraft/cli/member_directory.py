@@ -12,7 +12,7 @@ from ..runtime.unix_sockets import connect_unix
 from .exit_codes import NOT_APPLIED, USAGE, ExitError
 lazy from ..logstore._lmdb.directory import LOCK, is_in_use, store_exists
 
-START_SECONDS = 5.0
+START_SECONDS = 10.0
 """How long a member may take to open its directory, and then to announce itself there."""
 _POLL_SECONDS = 0.05
 

@@ -103,7 +103,8 @@ def test_one_command_founds_the_cluster_and_lost_disks_do_not(tmp_path, start, c
     for raft in servers:
         raft.read_index(WAIT_TIMEOUT).result()
     assert not list(tmp_path.glob(f"disk/*/{WAITING_FILE}"))
-    assert "already has a cluster" in refusal(capsys, home, "--timeout", "0.1", code=1)
+    os.utime(home / "pyraft.lock", (0, 0))  # A member that has run for long gets no more time.
+    assert "already has a cluster" in refusal(capsys, home, code=1)
 
     for raft in servers:
         raft.shutdown().result(WAIT_TIMEOUT)
