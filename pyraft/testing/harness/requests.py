@@ -11,6 +11,7 @@ from io import BytesIO
 from random import Random
 from typing import Any
 
+from ...core.state.problems import WAS_REMOVED
 from ...errors import NotAppliedError, OutcomeUnknownError, RaftShutdownError, ResultUnavailableError
 from ...futures import ApplyFuture
 from ...log import Log, LogType
@@ -260,7 +261,7 @@ class Requests:
             if timeout is not None:
                 is_late = checker.timing.could_act_for(server.id, started_at + 1.2 * timeout) > _TIMEOUT_SLACK
                 return f"failed long after its timeout of {timeout:g} s" if is_late else None
-            must_wait = isinstance(error, NotAppliedError) or (
+            must_wait = (isinstance(error, NotAppliedError) and WAS_REMOVED not in str(error)) or (
                 isinstance(error, OutcomeUnknownError) and raft.term == term
             )
             if forward and must_wait and cluster.now < started_at + _LEADERLESS_SECONDS:
