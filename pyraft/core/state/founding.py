@@ -28,13 +28,12 @@ class FoundingPermit:
     """The member's side of the file. Main thread only.
 
     Attributes:
-        directory: The absolute path of the data directory.
         command: The shell command that grants the permission.
         error: Why the member cannot tell whether that command is running, or None.
     """
 
     def __init__(self, directory: str) -> None:
-        self.directory = directory = os.path.abspath(directory)
+        directory = os.path.abspath(directory)
         self.command = f"pyraft init {shell_word(directory)}"
         self.error: OSError | None = None
         self._path = os.path.join(directory, WAITING_FILE)
