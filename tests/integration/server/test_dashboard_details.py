@@ -100,7 +100,7 @@ def test_a_json_parser_with_doubles_reads_every_integer_after_a_restore(server, 
             assert [json.loads(line, parse_int=exact) for line in capsys.readouterr().out.splitlines()]
 
 
-@pytest.mark.parametrize("advance", [2**52])
+@pytest.mark.parametrize("advance", [2**52, 2**61])
 def test_long_numbers_are_exact_and_stay_on_one_line(server, browser, advance):
     ids = restore_with_held_locks(server, advance)
     (key,) = send_http(server, "GET", "/v1/keys").json["keys"]
