@@ -6,10 +6,10 @@ from typing import Any
 from urllib.parse import urlencode
 
 from ..client.http.transport import HttpRequest, HttpResponse
-from ..config import MAX_MESSAGE_BYTES
 from .cluster import ClusterClient, checked_text, key_target
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import confirm, print_bytes, print_json, print_out, print_streaming, print_table, printable
+lazy from ..config import MAX_MESSAGE_BYTES
 lazy from .data.export import read_entries
 lazy from .session import apply_write, decode_number
 

@@ -12,13 +12,21 @@ _GROUPS = {
 }
 
 
-class MainParser(ArgumentParser):
+class Parser(ArgumentParser):
+    def _get_validation_formatter(self) -> HelpFormatter:
+        # Without a width, argparse imports shutil and its compression libraries only to validate the arguments.
+        return HelpFormatter(self.prog, width=80)
+
+
+class MainParser(Parser):
     """A parser that records the summary of each command, because argparse cannot group commands."""
 
     def __init__(self, description: str, epilog: str, version: str) -> None:
         super().__init__("pyraft", description=description, epilog=epilog)
         self.add_argument("--version", action="version", version=version)
-        self.commands = self.add_subparsers(required=True, metavar="COMMAND", parser_class=ArgumentParser)
+        self.commands = self.add_subparsers(
+            prog=self.prog, required=True, metavar="COMMAND", parser_class=Parser
+        )
         self._summaries: dict[str, str] = {}
 
     def add_parser(self, name: str, *, help: str, **options: Any) -> ArgumentParser:

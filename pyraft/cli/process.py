@@ -3,10 +3,10 @@
 import os
 import signal
 import sys
-import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
+lazy import tempfile
 
 from ..runtime.process import IS_UNIX
 lazy from . import lock_exec

@@ -23,7 +23,7 @@ _INTERVAL = 0.5
 """Seconds between the lookups of a name after ``_BURST`` quick ones. A peer that is down is dialed far more often."""
 
 
-@dataclass(slots=True)
+@dataclass
 class _Name:
     addresses: tuple[str, ...] = ()
     failure: str = ""  # Why the latest lookup failed.

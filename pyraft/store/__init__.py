@@ -5,18 +5,18 @@ ordinary class into a state machine. ``Sessions`` wraps any state machine and de
 ``SqliteFSM`` keeps its state in an SQLite database on disk.
 """
 
-from . import commands, extensions
-from ._encoding.codec import pack_answer, pack_refusal, read_answer
-from ._keys.store import Store
-from ._sessions.dispatch import answer_query, check_command
-from ._sessions.sessions import Sessions
-from .changes import Changes, Entry, Page, Sizes
-from .domain.calls import command, encode_call, query
-from .domain.context import CommandContext, command_context
-from .domain.replicated import Replicated, encode_migration
-from .domain.values import TypeCodec
-from .extensions import session_of
-from .semaphores import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
+lazy from . import commands, extensions
+lazy from ._encoding.codec import pack_answer, pack_refusal, read_answer
+lazy from ._keys.store import Store
+lazy from ._sessions.dispatch import answer_query, check_command
+lazy from ._sessions.sessions import Sessions
+lazy from .changes import Changes, Entry, Page, Sizes
+lazy from .domain.calls import command, encode_call, query
+lazy from .domain.context import CommandContext, command_context
+lazy from .domain.replicated import Replicated, encode_migration
+lazy from .domain.values import TypeCodec
+lazy from .extensions import session_of
+lazy from .semaphores import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
 lazy from .sqlite.fsm import SqliteFSM  # Some builds of Python lack sqlite3.
 
 __all__ = [

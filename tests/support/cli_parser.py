@@ -12,7 +12,9 @@ def _reuse_cli_parser():
     module = import_module("pyraft.cli.main")  # As an attribute, this name is the function.
     make_parser = module.make_parser
     # Defaults come from the environment. It includes PYTEST_CURRENT_TEST, so each test gets a new parser.
-    parser_for = lru_cache(maxsize=8)(lambda _environment: make_parser())
+    parser_for = lru_cache(maxsize=32)(lambda _environment, *command: make_parser(*command))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "make_parser", lambda: parser_for(frozenset(os.environ.copy().items())))
+        patch.setattr(
+            module, "make_parser", lambda *command: parser_for(frozenset(os.environ.copy().items()), *command)
+        )
         yield

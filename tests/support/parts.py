@@ -93,6 +93,7 @@ QUICK = (
     "tests/e2e/cli/test_offline.py",
     "tests/e2e/cli/test_offline_on_disk.py::test_check_of_the_code_does_not_copy_the_lost_and_found_of_a_volume",
     "tests/e2e/cli/test_rewind.py",
+    "tests/e2e/cli/test_start.py",
     "tests/e2e/cli/test_writes.py",
     "tests/e2e/docs/test_departures.py",
     "tests/e2e/docs/test_readme.py",

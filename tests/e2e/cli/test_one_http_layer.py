@@ -1,8 +1,5 @@
 """``Client`` and the CLI share one HTTP layer, so they treat the same failure alike."""
 
-import subprocess
-import sys
-
 import pytest
 
 from pyraft import Client, OutcomeUnknownError
@@ -65,9 +62,3 @@ def test_client_treats_an_imitated_rejection_as_an_unknown_outcome(tmp_path, sta
             lossy.lost = None
             # Reusing the first command's number would return its stored result and drop this write.
             assert client.add("hits", 10).result(WAIT_TIMEOUT) == 11
-
-
-def test_the_cli_starts_without_the_session_client_and_the_store():
-    late = {"pyraft.client.client", "pyraft.store", "pyraft.transport", "msgpack", "asyncio"}
-    probe = f"import sys, pyraft.cli.keys, pyraft.cli.members; print(*{late} & sys.modules.keys())"
-    assert not subprocess.check_output([sys.executable, "-c", probe]).split()
