@@ -7,11 +7,24 @@ A digest includes the counters that enforce limits, although a restore derives t
 A wrong counter would otherwise go unnoticed until one member rejects a command that the others accept.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
 import msgpack
+
+
+class DigestWithAttributes(bytes):
+    """A digest that also carries the ``attribute_digests`` of a ``Replicated`` state, if there is one."""
+
+    attributes: Mapping[str, str] | None = None
+
+
+def with_attributes(digest: bytes, attributes: Mapping[str, str] | None) -> bytes:
+    """Return ``digest`` as a ``DigestWithAttributes``."""
+    result = DigestWithAttributes(digest)
+    result.attributes = attributes
+    return result
 
 
 def replicated_digest(packed: bytes) -> bytes:

@@ -7,7 +7,7 @@ from typing import Any
 import msgpack
 
 from .._encoding.codec import ERROR_DETAILS, pack
-from .._encoding.digests import hash_records
+from .._encoding.digests import DigestWithAttributes, hash_records, with_attributes
 from .._encoding.outcomes import comparable_answer
 from .._retries.session_table import SessionTable
 from ..domain.outcomes import comparable_typed
@@ -18,7 +18,7 @@ _ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]
 _DETAILS_PREFIX = b"\x94" + pack(ERROR_DETAILS)
 
 
-class _SessionsDigest(bytes):
+class _SessionsDigest(DigestWithAttributes):
     """The digest of a ``Sessions``.
 
     Attributes:
@@ -56,6 +56,7 @@ def capture_sessions(
         digest = _SessionsDigest(hash_records(records(inner_digest, has_results=True)))
         digest.without_results = hash_records(records(inner_digest, has_results=False))
         digest.inner, digest.without_sessions = inner_digest, inner_digest if is_pristine else None
+        digest.attributes = getattr(inner_digest, "attributes", None)
         return digest
 
     return compute
@@ -63,7 +64,14 @@ def capture_sessions(
 
 def capture_both(inner: Callable[[], bytes], store: Callable[[], bytes]) -> Callable[[], bytes]:
     """Return a function that combines the digests of a state machine and of the ``Store`` beside it."""
-    return lambda: hash_records(["side store", inner(), store()])
+
+    def compute() -> bytes:
+        own = inner()
+        return with_attributes(
+            hash_records(["side store", bytes(own), store()]), getattr(own, "attributes", None)
+        )
+
+    return compute
 
 
 def _comparable(result: bytes, has_models: bool) -> Any:
