@@ -54,9 +54,13 @@ class FailingDisk(Fault):
         cluster.revive_all()
 
 
+def _members(cluster: SimCluster) -> list[SimServer]:
+    return [server for server in cluster.servers.values() if cluster.checker.members.find(server.id)]
+
+
 def _can_lose_disk(cluster: SimCluster) -> bool:
     """Return whether the cluster can survive the loss of any single server's disk."""
-    servers, checker = list(cluster.servers.values()), cluster.checker
+    servers, checker = _members(cluster), cluster.checker
     return len(servers) >= 3 and all(map(checker.has_intact_state, servers)) and checker.can_lose_disk()
 
 
@@ -83,7 +87,7 @@ class LostDisk(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         if not _can_lose_disk(cluster):
             return
-        server = rng.choice(list(cluster.servers.values()))
+        server = rng.choice(_members(cluster))
         corruption = rng.choice(["bit flip", "misdirected write", "lost write", "truncation", "wipe", "wipe"])
         if corruption == "wipe":
             self._replace(cluster, server)
@@ -113,7 +117,7 @@ class DamagedSnapshot(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         if not _can_lose_disk(cluster):
             return
-        server = rng.choice(list(cluster.servers.values()))
+        server = rng.choice(_members(cluster))
         corrupted = server.disk.corrupt_snapshot()
         if corrupted:
             cluster.scheduler.record("damaged snapshot", server.id, corrupted)

@@ -278,6 +278,32 @@ class Churn(RequestFault):
         return reply
 
 
+class CarefulChurn(Churn):
+    """Operators add, promote, demote and remove members, but keep three voters and force nothing.
+
+    Such a cluster survives a lost disk at any moment without a manual recovery.
+    """
+
+    name = "careful churn"
+
+    def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
+        members = cluster.checker.members
+        actions = [self._add_again, self._promote, self._shrink, self._shrink]
+        rng.choice(actions + [self._add_new] * (len(cluster.servers) < self._max_servers))(
+            cluster, members, rng
+        )
+
+    def _shrink(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
+        if len(members.voters) > 3:
+            id, change = (
+                self._any_voter(cluster, members, rng),
+                rng.choice([Raft.demote_voter, Raft.remove_server]),
+            )
+            # The condition keeps two operators from each removing one of four voters.
+            index = cluster.checker.membership.index
+            self._change(cluster, rng, id, lambda raft, *limits: change(raft, id, *limits), index)
+
+
 def _add_duplicate_address(raft: Raft, member_id: str, seconds: float) -> Any:
     """Try to add a server at an address that is already in use.
 

@@ -78,6 +78,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     DriftingLease,
     *CORNER_CASES,
     membership.ChangeAtThaw,
+    membership.CarefulChurn,
     CrashBetweenSteps,
     LateOrders,
     membership.VerifyStates,
@@ -334,6 +335,7 @@ _LEASE_PROBABILITY = 0.15  # probability that leaders serve lease reads
 _DRIFTING_LEASE_PROBABILITY = 0.15  # probability that they do so under DriftingLease instead
 _CORNER_CASE_PROBABILITY = 0.3  # probability of adding one of CORNER_CASES
 _VERIFY_PROBABILITY = 0.3
+_CAREFUL_CHURN_PROBABILITY = 0.5  # probability that the members change in a run that loses disks
 _EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults (halved for LateOrders)
 _SLOW_CALLERS_PROBABILITY = 0.25  # probability that leaders wait for slow callers
 
@@ -344,10 +346,9 @@ _CHANGE_MEMBERS: tuple[type[Fault], ...] = (
     *membership.MEMBERSHIP_FAULTS,
 )
 _LOSE_DISKS: tuple[type[Fault], ...] = (disk.LostDisk, disk.DamagedSnapshot)
-"""Faults that are never combined with membership changes, because the cluster could wait for an operator.
+"""Faults that are combined with no membership changes but those of ``CarefulChurn``.
 
-A cluster that has shrunk to two voters needs both. A wiped server also waits for a peer that was removed
-permanently, until the operator corrects its initial configuration.
+The other changes could leave the cluster waiting for an operator, as when it has shrunk to two voters and needs both.
 """
 
 
@@ -443,6 +444,8 @@ def draw_extra_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
         drawn.append(membership.VerifyStates(every, lasting))
     if rng.random() < _EXTRA_DRAW_PROBABILITY:
         drawn.append(MinimalStore(4 * every, lasting))
+    if rng.random() < _CAREFUL_CHURN_PROBABILITY and _has(chosen, *_LOSE_DISKS):
+        drawn.append(membership.CarefulChurn(every, lasting))
     return drawn
 
 

@@ -229,7 +229,7 @@ _PRECLUDE_RESTORES: tuple[type[Fault], ...] = (
 
 def _or_replace_voters(fault: Fault) -> Fault:
     """Turn every other ``Churn`` into ``ReplaceVoters``, which is compatible with the same faults."""
-    is_replaced = isinstance(fault, Churn) and Random(fault.every).random() < 0.5
+    is_replaced = type(fault) is Churn and Random(fault.every).random() < 0.5
     return ReplaceVoters(fault.every, fault.lasting) if is_replaced else fault
 
 
