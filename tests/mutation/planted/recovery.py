@@ -171,6 +171,24 @@ RISING_TOKENS = Suite(
             "gap_end = 0",
         ),
         (
+            "restore-below-the-gap-releases-the-writes",
+            "core/leader/recovery_gap.py",
+            "if 0 < self._leadership.gap_end <= index:",
+            "if self._leadership.gap_end:",
+        ),
+        (
+            "gap-trusts-an-untried-restore",
+            "core/snapshot/user_restore.py",
+            " and self._node.fsm.applied.restored_index > 0",
+            "",
+        ),
+        (
+            "second-recovery-ranks-an-older-log-first",
+            "core/rules/gap.py",
+            "return LogPosition(previous_term, last.index - 1)",
+            "return last",
+        ),
+        (
             "majority-wins-the-first-election",
             "core/roles/first_election.py",
             "        if self._had_leader:\n",
