@@ -16,6 +16,7 @@ from concurrent.futures import wait
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -95,6 +96,16 @@ class GatedRecorder(Recorder):
         self.inside.set()
         self.gate.wait()
         return super().apply(log)
+
+
+@contextmanager
+def without_past_snapshots():
+    """Take no snapshot of a ``Replicated`` after its first command, or at a stop under ``Raft.open``."""
+    with (
+        mock.patch("pyraft.core.snapshot.schedule.has_past_to_keep", lambda node: False),
+        mock.patch("pyraft.core.snapshot.snapshotter.has_past_to_keep", lambda node: False),
+    ):
+        yield
 
 
 def eventually(

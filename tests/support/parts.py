@@ -30,6 +30,7 @@ QUICK = (
     "tests/integration/lifecycle/test_impossible_waits.py",
     "tests/integration/lifecycle/test_init.py",
     "tests/integration/lifecycle/test_init_from.py",
+    "tests/integration/lifecycle/test_kept_past.py",
     "tests/integration/lifecycle/test_lost_cluster.py",
     "tests/integration/lifecycle/test_refused_starts.py",
     "tests/integration/lifecycle/test_repeated_calls.py",

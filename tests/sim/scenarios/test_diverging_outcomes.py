@@ -111,6 +111,8 @@ SERIAL = itertools.count()
 
 
 class Tickets(Replicated):
+    __transient__ = ["SERIAL"]  # noqa: RUF012
+
     @command
     def draw(self):
         return next(SERIAL)

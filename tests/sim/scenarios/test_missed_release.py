@@ -11,7 +11,8 @@ from pyraft.testing import SimCluster
 
 pytestmark = pytest.mark.usefixtures("hidden_sessions")  # A manifest would refuse these edits at the start.
 
-CONFIG = Config(heartbeat_timeout=0.5, election_timeout=0.5, leader_lease_timeout=0.25)
+# Without an interval, a restart alone starts no verification.
+CONFIG = Config(heartbeat_timeout=0.5, election_timeout=0.5, leader_lease_timeout=0.25, verify_interval=0)
 
 
 class InMemory(Replicated, types=[]):
