@@ -80,7 +80,9 @@ def test_survivors_keep_the_longer_log(tmp_path, monkeypatch, behind, ahead):
 
     survivors = {id: members[id] for id in ("n1", "n2")}
     for number, (command_code, server_code) in enumerate([(PROJECT, PROJECT), mixed]):
-        root = shutil.copytree(lost, tmp_path / f"attempt-{number}")
+        root = shutil.copytree(
+            lost, tmp_path / f"attempt-{number}", ignore=shutil.ignore_patterns("member.sock")
+        )
         for id in survivors:
             recover(root, id, survivors, command_code)
         with serving(root, members, survivors, server_code) as servers:

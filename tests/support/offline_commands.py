@@ -15,7 +15,7 @@ def directory_state(folder):
     found = {}
     for parent, _, names in os.walk(folder):
         found[parent] = os.stat(parent).st_mtime_ns
-        for name in names:
+        for name in set(names) - {"member.sock"}:
             path = os.path.join(parent, name)
             with open(path, "rb") as file:
                 found[path] = file.read(), os.stat(path).st_mtime_ns

@@ -169,7 +169,9 @@ class Disk(Directory):
 
 
 def read_tree(path: Path) -> Tree:
-    return {child.name: read_tree(child) for child in path.iterdir()} if path.is_dir() else path.read_bytes()
+    if not path.is_dir():
+        return path.read_bytes()
+    return {child.name: read_tree(child) for child in path.iterdir() if not child.is_socket()}
 
 
 def write_tree(path: Path, tree: Tree) -> None:

@@ -170,8 +170,9 @@ class Run:
     def _report(self, cluster: Cluster, steps: list[str], error: ViolationError) -> None:
         self._options.keep.mkdir(parents=True, exist_ok=True)
         saved = Path(tempfile.mkdtemp(prefix=f"{cluster.subject}-", dir=self._options.keep))
+        sockets = shutil.ignore_patterns("member.sock")
         for boot in range(len(steps)):
-            shutil.copytree(self._options.home / f"boot-{boot}", saved / f"boot-{boot}")
+            shutil.copytree(self._options.home / f"boot-{boot}", saved / f"boot-{boot}", ignore=sockets)
         write_tree(saved / "after-cut", cluster.initial_tree)
         text = "\n  ".join([f"VIOLATION: {error}", *steps])
         (saved / "report.txt").write_text(f"{text}\n{cluster.addresses}\n{cluster.initial_history}\n")
