@@ -235,6 +235,19 @@ def test_another_state_machine_keeps_a_closed_session_until_it_expires():
         read_answer(sessions.apply(Log(12, 1, extensions=extensions.do(5, 1, 1))))
 
 
+def test_adjusting_the_current_state_equals_restoring_its_snapshot():
+    def adjusted(is_in_place):
+        sessions, sink = Sessions(store := Store()), io.BytesIO()
+        sessions.apply(Log(5, 1, extensions=extensions.open_session(TTL)))
+        sessions.apply(Log(6, 1, data=commands.write({"key": b"1"}), extensions=extensions.do(5, 1, 1)))
+        sessions.snapshot().persist(sink)
+        assert sessions.restore_backup(None if is_in_place else io.BytesIO(sink.getvalue()), 10)
+        sessions.snapshot().persist(after := io.BytesIO())
+        return after.getvalue(), sessions._epoch, store._epoch, store._replaced_index
+
+    assert adjusted(True) == adjusted(False)
+
+
 def test_a_session_without_a_client_cannot_be_kept_alive():
     with scenario() as sim:
         session = sim.wait(sim.gateway().apply(commands.write({"cached": b"1"}, bound=True), ttl=TTL))

@@ -176,6 +176,7 @@ RISING_TOKENS = Suite(
             "if 0 < self._leadership.gap_end <= index:",
             "if self._leadership.gap_end:",
         ),
+        ("members-change-before-the-gap", "core/leader/leader.py", " and not self._leadership.gap_end", ""),
         (
             "gap-trusts-an-untried-restore",
             "core/snapshot/user_restore.py",
