@@ -28,7 +28,7 @@ def comparable_call(schema: Callable[[], Schema], log: Log, result: Any) -> byte
 
 def comparable_typed(types: TypeTable, answer: bytes) -> bytes:
     """Return ``comparable_answer`` for the result of a typed call."""
-    if not answer[1] and b"$" in answer:
+    if not answer[1] and answer.find(b"$") >= 0:
         # The value may be too deep, or a subclass may have replaced it with one that only looks typed.
         with suppress(ValueError, TypeError, AttributeError, RecursionError, ConfigError):
             return types.comparable(answer)

@@ -2,7 +2,7 @@
 
 import io
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
@@ -273,3 +273,17 @@ def test_queue_is_packed_item_by_item():
 
     assert b"".join(pieces) == msgpack.packb(queue)
     assert max(map(len, pieces)) < 200
+
+
+def test_type_that_is_added_later_changes_what_a_table_has_learned(types):
+    plain = types.encode([Mutable(1), Color.RED])
+    assert types.decode(plain) == [Mutable(1), Color.RED]
+
+    types.add(make_dataclass("Mutable", []))
+    types.add(Enum("Color", "RED"))
+
+    for value, encoded in zip([Mutable(1), Color.RED], plain, strict=True):
+        with pytest.raises(values.UnknownTypeError, match="several types"):
+            types.encode(value)
+        with pytest.raises(values.UnknownTypeError, match="several types"):
+            types.decode(encoded)
