@@ -109,6 +109,8 @@ class Migrations:
                 if self.running is not None:
                     raise NotAppliedError("another migration is in progress")
                 running = self.running = RaftFuture(self._runtime)
+            # Members have just restarted, so they verify often. Any entry after the barrier voids the trial.
+            RaftInternals(self._raft).hold_verifications(running)
             barrier = self._then(probed, lambda _: self._raft.barrier(0))
             attempt = self._then(barrier, partial(self._try_and_append, version, [self._id, *ready]))
             return chain(attempt, partial(self._finish, version, code, self._runtime.now()), running)
