@@ -38,7 +38,7 @@ def lease_read_index(node: NodeContext) -> int | None:
     # Check these last: a user restore may have started meanwhile, or the FSM may still hold the state of an
     # aborted one.
     is_readable = was_readable and leadership.is_readable and not node.fsm.snapshots.has_staged_restore
-    if node.fsm.refusal.is_active:
+    if node.fsm.replay.awaits_verdict or node.fsm.refusal.is_active:
         return None
     return commit if is_readable else None
 

@@ -31,6 +31,12 @@ VERDICTS = Suite(
             " and _has_right_outcomes(node, verdict):",
             ":",
         ),
+        (
+            "read-precedes-the-verdict",
+            "core/apply/replay.py",
+            "return self.has_other_state and not (self.is_judged",
+            "return False and not (self.is_judged",
+        ),
         ("earlier-hash-convicts", "core/apply/replay.py", " and self._found[0] <= at:", ":"),
     ),
 )

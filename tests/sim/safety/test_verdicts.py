@@ -37,7 +37,7 @@ def install_snapshot(cluster, server):
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_installed_snapshot_ends_the_verdict_on_the_state_that_it_replaces(is_late):
-    with Tills() as cluster:
+    with Tills(verify_interval=0) as cluster:
         odd = follower(cluster)
         odd.fsm.total = 9
         deliver = hold_next_verdict(odd) if is_late else lambda: None
@@ -98,13 +98,10 @@ def test_hash_from_before_the_changed_outcome_convicts_nobody():
         cluster.run(0.5)
         cluster.partition([edited])
 
-        class Rehashed(HashedTill):
+        class Rehashed(Salted):
             def apply(self, log):
                 super().apply(log)
                 return "sold" if self.total == 1 else "sold again"
-
-            def digest(self):
-                return b"new" + super().digest()
 
         cluster.crash(edited)
         cluster.make_fsm = Rehashed
@@ -114,6 +111,29 @@ def test_hash_from_before_the_changed_outcome_convicts_nobody():
         cluster.run_until(lambda: edited.raft.status().changed_replay)
 
         assert not RaftInternals(edited.raft).refusal.is_active
+
+
+class Salted(HashedTill):
+    def digest(self):
+        return b"new" + super().digest()
+
+
+@pytest.mark.parametrize(
+    ("release", "count", "answer"),
+    [(partial(HashedTill, price=2), 1, None), (Salted, 3, 1)],
+    ids=["changed state", "changed digest"],
+)
+def test_first_read_after_a_replay_with_another_digest_waits_for_the_verdict(release, count, answer):
+    with Tills() as cluster:
+        verify(cluster)
+        edited = roles(cluster)[-count:]
+        cluster.make_fsm = release
+        for server in edited:
+            cluster.crash(server)
+        for server in edited:
+            cluster.restart(server)
+
+        assert cluster.answers()[edited[0].id] == answer
 
 
 def test_changed_code_records_no_hash_that_would_acquit_its_next_replay():

@@ -8,6 +8,7 @@ from ..applied import AppliedState
 from ..events import ReadAt
 from ..fsm_snapshots import FsmSnapshots
 from ..refusal import Refusal
+from ..replay import ReplayCheck
 from ..thread_status import ThreadStatus
 
 
@@ -26,12 +27,14 @@ class PendingReads:
         status: ThreadStatus,
         snapshots: FsmSnapshots,
         refusal: Refusal,
+        replay: ReplayCheck,
     ) -> None:
         self._fsm_log = log
         self._applied = applied
         self._status = status
         self._snapshots = snapshots
         self._refusal = refusal
+        self._replay = replay
         self.pending: list[ReadAt] = []
         self.retry: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
 
@@ -48,14 +51,17 @@ class PendingReads:
             and not self._snapshots.has_staged_restore
             and max(self._applied.restored_index, self._fsm_log.snapshot.index) <= index
             and not self._status.stopping
+            and not self._replay.awaits_verdict
             and not self._refusal.is_active
         )
 
     def finish(self) -> None:
-        """Complete the reads whose index is applied, unless a restore is pending."""
+        """Complete the reads whose index is applied, unless a restore or a verdict is pending."""
         if self._snapshots.has_staged_restore or self._fsm_log.snapshot.index > self._applied.index:
             # Callers read the FSM on their own threads and could see the restored state, which may never be
             # committed.
+            return
+        if self._replay.awaits_verdict:
             return
         # Keep every read in self.pending until the loop ends, so that abandon() finds them if a callback gets
         # stuck.
