@@ -40,7 +40,8 @@ class Cluster:
 
     def start(self, id, code, **variables):
         if old := self.processes.get(id):
-            old.kill()
+            # A clean stop leaves a snapshot for the other release, and a kill leaves a log to replay.
+            old.stdin.close() if id == "n2" else old.kill()
             old.wait(WAIT_TIMEOUT)
         program = Path(__file__).with_name("writing_member.py")
         process = subprocess.Popen(

@@ -105,6 +105,7 @@ def main(kind, host, id, root, members):
                 "version": server.fsm.cluster_version if host == "Server" else None,
             }
         print(json.dumps(view), flush=True)
+    stack.close()
     os._exit(0)
 
 
