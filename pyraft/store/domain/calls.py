@@ -476,9 +476,7 @@ def is_typed(data: bytes) -> bool:
 
 def typed_version(data: bytes) -> int:
     """Return the class version of a typed call, or 0 for anything else, without decoding the arguments."""
-    if (
-        start := data.find(_TYPED_BYTES)
-    ) < 0:  # The ``in`` operator is slower, because it first tries an integer.
+    if (start := data.find(_TYPED_BYTES)) < 0:
         return 0
     # All calls of a method begin alike, up to an array header and a version that usually take one byte each.
     head = bytes(data[: min(start + len(_TYPED_BYTES) + 2, _MAX_HEAD_BYTES)])
