@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 lazy import msgpack
 
-from ._addresses import display_name
+from ._util.addresses import display_name
 from .errors import ConfigError, CorruptStoreError
 
 _MAX_ENCODED_BYTES = 1024 * 1024

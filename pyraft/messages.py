@@ -347,3 +347,7 @@ Response = (
 )
 AnyRequest = Request | InstallSnapshotRequest
 AnyResponse = Response | InstallSnapshotResponse
+
+
+UNEXPECTED_TEXT = "unexpected command"
+"""The error for an unknown request. It must match that of hashicorp/raft."""

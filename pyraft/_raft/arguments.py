@@ -2,6 +2,7 @@
 
 import os
 
+from .._util.fs import check_directory_path
 from ..config import Config
 from ..core.apply.disk_fsm import DiskFsm
 from ..core.rules.membership import MembershipChange
@@ -10,7 +11,6 @@ from ..errors import (
 )
 from ..fsm import FSM, check_plain_methods, disk_state
 from ..logstore.base import LogStore, StableStore
-from ..runtime.fs import check_directory_path
 from ..runtime.threads import Runtime
 from ..snapshots.base import SnapshotStore
 from ..transport.base import Transport

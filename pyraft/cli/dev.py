@@ -12,7 +12,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import NamedTuple
 
-from .._addresses import split_address
+from .._util.addresses import split_address
 from ..configuration import Configuration
 from ..errors import ConfigError, StorageError
 from ..logstore.offline import StoppedStore

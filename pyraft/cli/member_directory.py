@@ -6,9 +6,9 @@ from contextlib import suppress
 from pathlib import Path
 lazy import pwd
 
-from .._addresses import MEMBER_SOCKET
-from .._advice import shell_word
-from ..runtime.unix_sockets import connect_unix
+from .._util.addresses import MEMBER_SOCKET
+from .._util.advice import shell_word
+from .._util.unix_sockets import connect_unix
 from .exit_codes import NOT_APPLIED, USAGE, ExitError
 lazy from ..logstore._lmdb.directory import LOCK, is_in_use, store_exists
 

@@ -15,7 +15,7 @@ from textwrap import fill
 from types import TracebackType
 from typing import Any, BinaryIO, TextIO, cast
 
-from ..runtime.fs import occupy_standard_streams
+from .._util.fs import occupy_standard_streams
 from .exit_codes import NEGATIVE, USAGE, ExitError
 
 _PROGRESS_INTERVAL = 0.2

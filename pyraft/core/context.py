@@ -6,7 +6,7 @@ from math import inf
 from typing import Any, NamedTuple, Protocol
 lazy import random
 
-from .._addresses import display_name
+from .._util.addresses import display_name
 from ..config import Config
 from ..configuration import Server
 from ..errors import RaftError, TransferFailedError
@@ -17,11 +17,13 @@ from ..runtime.threads import Inbox, Runtime, Task
 from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotMeta
 from ..transport.base import IncomingRpc, Transport
-from .admission import DirectoryAdmission
 from .apply.fsm_runner import FsmRunner
-from .direct_reads import DirectReads
-from .notifier import Notifier
-from .replication.outcomes import OutcomeCheck
+from .apply.notifier import Notifier
+from .identity.admission import DirectoryAdmission
+from .identity.foreign_logs import ForeignLogFilter
+from .identity.founding import FoundingPermit
+from .reads.direct import DirectReads
+from .replication.comparison import OutcomeCheck
 from .rules.election import LogPosition
 from .rules.membership import Configurations
 from .services import NodeServices
@@ -33,8 +35,6 @@ from .state.events import (
     RefusalChanged,
     SnapshotTaken,
 )
-from .state.foreign_logs import ForeignLogFilter
-from .state.founding import FoundingPermit
 from .state.leadership import Leadership
 from .state.lease_grant import LeaseGrant
 from .state.loop_bursts import LoopBursts

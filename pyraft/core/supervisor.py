@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 from ..errors import NodeFailedError
 from ..runtime.threads import Task, join_across_pauses
-from .app_rpc import AppRpc
 from .apply.disk_fsm import DiskFsm
+from .channels.rpc import AppRpc
 from .context import NodeContext
-from .disk_monitor import DirectoryMonitor
-from .read_index import ReadIndexThread
+from .monitors.files import DirectoryMonitor
+from .reads.reader import ReadIndexThread
 from .snapshot.backups import Backups
 from .snapshot.snapshotter import Snapshotter
 from .state.events import NodeFailed

@@ -11,14 +11,14 @@ from importlib.util import find_spec
 from typing import Any, Literal, cast
 from weakref import finalize
 
-from .._addresses import MEMBER_SOCKET, check_member_port, split_address
-from .._advice import TLS_WITH_TRANSPORT
+from .._util.addresses import MEMBER_SOCKET, check_member_port, split_address
+from .._util.advice import TLS_WITH_TRANSPORT
+from .._util.fs import check_directory_path, check_no_foreign_files
 from ..client import Client
 from ..config import Config
 from ..errors import ConfigError, TransportError
 from ..runtime import checked_timeout
 from ..runtime.durations import Duration, to_seconds
-from ..runtime.fs import check_directory_path, check_no_foreign_files
 from ..runtime.process import check_unix, is_before_uwsgi_fork
 from .attachment import MemberAttachment
 from .protocol import (

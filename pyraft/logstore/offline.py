@@ -13,9 +13,9 @@ from typing import NoReturn
 
 import lmdb
 
+from .._util.fs import check_directory_path, disk_errors
 from ..errors import REJOIN, CorruptStoreError, LogNotFoundError, StorageError
 from ..log import Log
-from ..runtime.fs import check_directory_path, disk_errors
 from ._lmdb.database import LogContent, read_entries, tail_blocks, with_tail
 from ._lmdb.directory import CREATING, IDENTITY, JOURNAL, LOCK, StoppedDirectory
 from ._lmdb.journal import JournalCorruptError, read_records

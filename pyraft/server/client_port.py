@@ -2,7 +2,7 @@
 
 from typing import Literal, NamedTuple
 
-from .._addresses import listens_on_loopback, split_address, unix_path
+from .._util.addresses import listens_on_loopback, split_address, unix_path
 from ..errors import ConfigError
 from ..transport.base import Transport
 from ..transport.tls import Tls, checked_tls, secrets_of

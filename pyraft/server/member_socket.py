@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 
-from .._addresses import MEMBER_SOCKET
+from .._util.addresses import MEMBER_SOCKET
+from .._util.unix_sockets import listen_unix
 from ..errors import ConfigError
 from ..raft import Raft, RaftInternals
 from ..runtime import ForkGuard, Task
 from ..runtime.logs import GuardedLogger
-from ..runtime.unix_sockets import listen_unix
 from .gateway.gateway import Gateway
 from .http.app import App
 from .http.fork_safety import register_listener

@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 lazy from tempfile import NamedTemporaryFile
 
+from .._util.fs import sync_directory, sync_file
 from ..configuration import Configuration, Server, Suffrage, check_configuration
 from ..errors import ConfigError, RaftError, SnapshotFailedError
-from ..runtime.fs import sync_directory, sync_file
 from ..runtime.process import IS_UNIX
 from .base import SnapshotMeta
-lazy from ..runtime.checksums import crc64
+lazy from .._util.checksums import crc64
 
 MAGIC = b"pyraft backup "
 VERSION = 1

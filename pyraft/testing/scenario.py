@@ -24,11 +24,11 @@ from pkgutil import resolve_name
 from random import Random
 from typing import Any
 
+from .._util.text_files import decode_text
 from ..config import Config
 from ..errors import ConfigError
 from ..fsm import FSM
 from ..runtime.limits import Limits
-from ..runtime.text_files import decode_text
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
 from .divergence.cluster import DivergenceCluster

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, BinaryIO, Protocol
 
-from .._addresses import check_new_address, check_new_id
+from .._util.addresses import check_new_address, check_new_id
 from ..configuration import Configuration, Server
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (

@@ -25,8 +25,8 @@ from typing import Any, BinaryIO, Literal
 
 import grpc
 
-from .._addresses import check_member_port, split_address
-from .._advice import describe_listen_error
+from .._util.addresses import check_member_port, split_address
+from .._util.advice import describe_listen_error
 from ..configuration import Server
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (

@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 
 from ..errors import ConfigError
 from ..runtime.threads import Runtime
-lazy from ..runtime.text_files import decode_text
+lazy from .._util.text_files import decode_text
 lazy from ._secret import issue, parse_secrets
 
 _CERTIFICATE = re.compile(rb"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----.*?-----END \1-----", re.DOTALL)

@@ -22,7 +22,7 @@ from pyraft import (
     TransferFailedError,
 )
 from pyraft.core.leader.leader import Leader
-from pyraft.core.leader.read_index import ReadIndexRounds
+from pyraft.core.reads.rounds import ReadIndexRounds
 from pyraft.core.state.events import PeerMatched, TransferRequested
 from pyraft.core.state.leadership import Leadership
 from pyraft.futures import RaftFuture

@@ -3,8 +3,8 @@
 import pytest
 
 from pyraft.configuration import Configuration
-from pyraft.core.install_snapshot import on_install_snapshot
 from pyraft.core.roles.candidate import Candidate
+from pyraft.core.roles.install_snapshot import on_install_snapshot
 from pyraft.core.rpc_handlers import on_append_entries, on_request_pre_vote, on_request_vote
 from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition, should_consider_candidate
 from pyraft.core.rules.membership import Change

@@ -17,7 +17,7 @@ SLOW = {"asyncio", "ssl", "subprocess", "grpc", "lmdb", "msgpack"}
 def test_importing_pyraft_imports_nothing_else():
     probe = "import sys; before = {*sys.modules}; import pyraft; print(*{*sys.modules} - before)"
 
-    assert sorted(run_python(probe).split()) == ["pyraft", "pyraft._version"]
+    assert sorted(run_python(probe).split()) == ["pyraft", "pyraft._util", "pyraft._util.version"]
 
 
 def test_importing_raft_and_fsm_loads_no_slow_modules():

@@ -67,7 +67,7 @@ def main(directory, id, way, members):
     else:
         member = Raft.open(directory, fsm=Sessions(journal) if way == "sessions" else journal, **options)
     # A member whose response is late is assumed to have sessions. The releases lack this check.
-    if check := sys.modules.get("pyraft.core.coordination.session_support"):
+    if check := sys.modules.get("pyraft.core.members.session_support"):
         check._TIMEOUT = check._PLAIN_TIMEOUT = STABLE.heartbeat_timeout
     with member:
         for line in sys.stdin:

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 from pyraft import FSM, Config, Raft
 from pyraft.configuration import Configuration, Server
 from pyraft.core.apply.fsm_runner import FsmRunner
+from pyraft.core.apply.notifier import Notifier
 from pyraft.core.context import NodeContext
-from pyraft.core.notifier import Notifier
 from pyraft.core.rules.election import HardState
 from pyraft.core.rules.membership import Configurations
 from pyraft.core.state.events import ProposalsWaiting

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from pyraft import FSM, Log, RetryCache, Sessions, Store, VersionedFSM
-from pyraft.core.apply.replay import _decode
+from pyraft.core.apply.record.replay import _decode
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands, extensions
 from pyraft.testing import check_fsm

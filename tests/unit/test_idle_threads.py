@@ -5,7 +5,7 @@ from weakref import ref
 import pytest
 
 from pyraft.client.futures import SerialWorker, Timers
-from pyraft.core.notifier import Notifier
+from pyraft.core.apply.notifier import Notifier
 from pyraft.futures import RaftFuture
 from pyraft.runtime import ThreadRuntime
 from pyraft.runtime.executor import DaemonExecutor

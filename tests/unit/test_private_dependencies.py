@@ -6,10 +6,10 @@ from concurrent.futures import Future
 import pydantic
 import pytest
 
+from pyraft._util.call_sites import find_call_site, is_direct_test
+from pyraft._util.introspection import assigned_attributes
 from pyraft.futures import RaftFuture
 from pyraft.runtime import ThreadRuntime
-from pyraft.runtime.call_sites import find_call_site, is_direct_test
-from pyraft.runtime.introspection import assigned_attributes
 from pyraft.store.domain.values import constant_defaults
 
 CONSTANTS = [None, True, False, "", "text", b"", -1, 0, 1, 255, 256, 1.5, (), (1, 2)]

@@ -14,7 +14,7 @@ from uuid import UUID
 import pytest
 
 from pyraft import Log
-from pyraft._results import ResultEncoder
+from pyraft._util.results import ResultEncoder
 
 MARKER = b"\xc7\x00\x00"
 

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from pyraft import ConfigError, Log, Replicated, Sessions, Store, VersionedFSM, command
-from pyraft._results import ResultEncoder
-from pyraft.core.apply.outcomes import scheme_of
+from pyraft._util.results import ResultEncoder
+from pyraft.core.apply.record.outcomes import scheme_of
 from pyraft.fsm import capabilities_of
 from pyraft.retry_cache.values import Encoder
 from pyraft.store import SqliteFSM, extensions
@@ -98,7 +98,7 @@ def test_another_part_is_a_marker_with_one_warning_and_the_rest_is_still_compare
 
 @pytest.mark.parametrize("double", [lambda inner: [inner, inner], lambda inner: {1: inner, 2: inner}])
 def test_the_work_for_one_result_is_bounded(monkeypatch, double):
-    monkeypatch.setattr("pyraft._results._MAX_VALUES", 100)
+    monkeypatch.setattr("pyraft._util.results._MAX_VALUES", 100)
     encoder = ResultEncoder("Test")
     assert encoder(Log(), reduce(lambda inner, _: double(inner), range(60), 1)) == encode(object())
     assert encoder(Log(), [bytes(100_000)] * 3) == encode(object())

@@ -3,9 +3,9 @@
 from argparse import Namespace
 from contextlib import ExitStack
 
-from ...core.apply.replay import RecordFile
+from ..._util.fs import disk_errors
+from ...core.apply.record.replay import RecordFile
 from ...core.state.node_state import load_verdict, save_verdict
-from ...runtime.fs import disk_errors
 from ..exit_codes import SUCCESS
 from ..offline import exit_on_error
 from ..output import print_out, printable

@@ -16,6 +16,7 @@ from contextlib import closing, contextmanager
 from itertools import count
 from typing import Any, BinaryIO, NamedTuple
 
+from ..._util.text_files import NOT_UTF8, is_text
 from ...client import Client
 from ...config import MAX_MESSAGE_BYTES
 from ...errors import (
@@ -28,7 +29,6 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...futures import RaftFuture
-from ...runtime.text_files import NOT_UTF8, is_text
 from ...snapshots import backup_file
 from ...store import commands
 from ...store._keys.export_format import parse_line

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 from weakref import ref
 lazy from concurrent.futures import Future
 
+from ..._util.call_sites import CallSite, find_call_site, is_direct_test
 from ...errors import LockLostError, NotAppliedError, OutcomeUnknownError, RaftError, SessionEndedError
 from ...futures import NOT_THE_RESULT, RaftFuture
-from ...runtime.call_sites import CallSite, find_call_site, is_direct_test
 from ...store import commands
 from ..futures import ClientFuture, run_safely
 from ..http.events import EventStream

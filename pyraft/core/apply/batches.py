@@ -16,8 +16,8 @@ from .applied import AppliedState
 from .disk_fsm import DiskFsm
 from .entry_steps import EntrySteps
 from .errors import UnreadErrors
-from .outcomes import exception_outcome
 from .pace import Pace
+from .record.outcomes import exception_outcome
 from .thread_status import ThreadStatus
 lazy from .events import Futures
 

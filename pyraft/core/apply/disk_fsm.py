@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+from ..._util.fs import disk_errors, make_directory
 from ...errors import REJOIN, ConfigError, CorruptStoreError, FSMFailedError, RaftShutdownError
 from ...fsm import POSITION_KEY, DiskState, UpdateNeededError
-from ...runtime.fs import disk_errors, make_directory
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta
 from ..state.checkpoint import NewerRecordError
@@ -20,6 +20,8 @@ from .errors import code_mismatch
 
 _POSITION = struct.Struct(">BQQ")  # The format version, index and term. The log checksums follow.
 _VERSION = 1
+STATE_FOLDER = "state"
+"""The subdirectory of the data directory that belongs to an on-disk state machine."""
 _CHUNK_BYTES = 1024 * 1024
 
 

@@ -9,7 +9,7 @@ from ...futures import RaftFuture
 from ...log import Log
 from .applied import AppliedState
 from .errors import fsm_failure
-from .replay import ReplayCheck
+from .record.replay import ReplayCheck
 from .thread_status import ThreadStatus
 
 

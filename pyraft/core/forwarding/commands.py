@@ -22,10 +22,10 @@ from ...configuration import Server
 from ...errors import CommandTooLargeError, NotAppliedError, NotDeliveredError, RaftError
 from ...futures import IndexFuture, RaftFuture
 from ..apply.forwarded import Placement
-from ..channel import BytesChannel
+from ..channels.channel import BytesChannel
 from ..context import NodeContext
 from ..state.events import CommandsForwarded
-from .admission import Admission
+from .backlog import Admission
 from .bandwidth import BandwidthEstimate
 from .duplicates import DuplicateFilter
 from .forwarder import Batch, Forwarder, Pending

@@ -11,11 +11,11 @@ from ...configuration import Configuration
 from ...futures import RaftFuture
 from ...log import Log
 from ..context import NodeContext
+from ..reads.rounds import ReadIndexRounds
 from ..rules.commitment import leader_commit_index
 from ..state.leadership import Leadership
 from .membership import MembershipChanges
 from .peers import Peers
-from .read_index import ReadIndexRounds
 
 
 class InflightBatch(NamedTuple):

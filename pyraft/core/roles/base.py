@@ -16,9 +16,9 @@ from ...messages import (
 from ...transport.base import IncomingRpc
 from .. import rpc_handlers
 from ..context import NodeContext
-from ..install_snapshot import SnapshotStep, on_install_snapshot
 from ..state.events import BootstrapRequested, LeaderQuery, LeaderRequest, NodeFailed
 from ..state.proposals import futures_of
+from .install_snapshot import SnapshotStep, on_install_snapshot
 
 
 class RoleName(Enum):

@@ -9,8 +9,8 @@ from ...configuration import Server
 from ...errors import RaftError, TransportError, UnsupportedProtocolError
 from ...messages import RequestPreVoteRequest, RequestVoteRequest, StandingResponse
 from ...transport.base import IncomingRpc
-from ..admission import describe_unadmitted
 from ..context import NodeContext
+from ..identity.admission import describe_unadmitted
 from ..rules.election import is_only_other_voter, may_be_first_leader, predates_catch_up
 from ..rules.generations import is_unadmitted
 

@@ -12,7 +12,7 @@ compares them.
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
-from ..._addresses import display_name
+from ..._util.addresses import display_name
 from ...configuration import Configuration, Server
 from .election import START_OF_LOG, CatchUpTarget, HardState, LogPosition
 

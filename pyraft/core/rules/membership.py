@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from ..._addresses import display_name
+from ..._util.addresses import display_name
 from ...configuration import Configuration, Server, Suffrage, check_configuration
 from ...errors import ConfigError, QuorumLossError
 

@@ -10,7 +10,7 @@ Source: dissertation §4.1 and §4.4 (add servers before removing others).
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from ..._addresses import display_name
+from ..._util.addresses import display_name
 from ...configuration import Configuration, MembershipStep, Server, StepAction
 from ...errors import ConfigError, QuorumLossError
 from .election import majority

@@ -5,7 +5,7 @@ that the sender can continue from the checksum that its store already has.
 """
 
 from ...messages import InstallSnapshotRequest
-lazy from ...runtime.checksums import crc64
+lazy from ..._util.checksums import crc64
 
 _CHECKSUM_BYTES = 8
 

@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 from ...errors import RaftError, StorageError, TransportError
 from ...snapshots.base import SnapshotMeta
-lazy from ...runtime.checksums import crc64
+lazy from ..._util.checksums import crc64
 
 _READ_BYTES = 512 * 1024
 _PLAIN_STREAMS = io.BytesIO, io.FileIO, io.BufferedReader, io.BufferedRandom

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import BinaryIO
 
+from ..._util.overrides import overrides
 from ...errors import RaftError, StoreFullError
-from ...runtime.overrides import overrides
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.events import CapturedState
 from ..apply.persist import BeforeWrite, lineage_of, write_snapshot

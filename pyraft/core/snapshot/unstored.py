@@ -6,9 +6,9 @@ from io import BytesIO
 from typing import BinaryIO, cast
 lazy from tempfile import TemporaryFile
 
+from ..._util.fs import DISK_FULL
 from ...errors import SnapshotFailedError, StoreFullError
 from ...fsm import FSMSnapshot
-from ...runtime.fs import DISK_FULL
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from ..apply.events import CapturedState
 from ..apply.persist import release

@@ -20,8 +20,8 @@ from weakref import WeakSet
 
 import lmdb
 
+from ..._util.fs import adopt_file
 from ...errors import ConfigError, CorruptStoreError, ForkedProcessError, StorageError, StoreFullError
-from ...runtime.fs import adopt_file
 from ...runtime.process import ForkGuard
 from .directory import StoreDirectory
 from .errors import corrupt, read_error, write_error

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import lmdb
 
+from ..._util.fs import DISK_FULL, disk_errors, errno_advice
 from ...errors import REJOIN, CorruptStoreError, StorageError, StoreFullError
-from ...runtime.fs import DISK_FULL, disk_errors, errno_advice
 from .directory import StoreDirectory
 from .journal import JournalCorruptError
 from .verify import CORRUPT

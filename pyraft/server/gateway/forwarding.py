@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 
 from ...configuration import Server
-from ...core.app_rpc import NoListenerError
+from ...core.channels.rpc import NoListenerError
 from ...core.forwarding.forwarder import Batch, Forwarder, timeout_error
 from ...errors import NotAppliedError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ...futures import RaftFuture

@@ -3,8 +3,8 @@
 import re
 from pathlib import Path
 
+from ..._util.text_files import decode_text
 from ...errors import ConfigError
-from ...runtime.text_files import decode_text
 
 LEVELS = ("read", "write", "admin")
 """The rights in ascending order. Each includes the previous ones."""

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 lazy import msgpack
 
+from ..._util.checksums import crc64
+from ..._util.fs import disk_errors, sync_directory
 from ...configuration import Configuration, Server, Suffrage
 from ...errors import REJOIN, CorruptStoreError
-from ...runtime.checksums import crc64
-from ...runtime.fs import disk_errors, sync_directory
 from ..base import SnapshotMeta
 
 MAX_META_BYTES = 64 << 20

@@ -12,9 +12,9 @@ from collections.abc import Buffer, Callable
 from contextlib import suppress
 from typing import BinaryIO
 
+from ..._util.checksums import crc64
+from ..._util.fs import disk_errors
 from ...errors import CorruptStoreError
-from ...runtime.checksums import crc64
-from ...runtime.fs import disk_errors
 
 PIECE_BYTES = 512 * 1024
 """The chunk size for reading, verifying and writing."""

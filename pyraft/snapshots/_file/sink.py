@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
+from ..._util.checksums import crc64
+from ..._util.fs import DISK_FULL, sync_directory, sync_file
 from ...errors import RaftError, StorageError, StoreFullError
-from ...runtime.checksums import crc64
-from ...runtime.fs import DISK_FULL, sync_directory, sync_file
 from ..base import SnapshotMeta, SnapshotSink
 from .meta import META, REMEDY, STATE, drop, encode_meta, open_file, temporary_path
 from .reader import PIECE_BYTES, ExpectedFile, open_checked

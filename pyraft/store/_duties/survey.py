@@ -7,7 +7,7 @@ from operator import ge
 from typing import Any, NamedTuple
 
 from ...configuration import Configuration, Server
-from ...core.app_rpc import NoListenerError
+from ...core.channels.rpc import NoListenerError
 from ...errors import ConfigError, RaftError, UnsupportedProtocolError
 from ...fsm import FSM, VersionedFSM
 from ...futures import RaftFuture

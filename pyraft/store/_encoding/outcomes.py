@@ -2,7 +2,7 @@
 
 It omits what may differ between correct members: the message of an error, the order of a dict's keys, and the
 fields of a model that are at their defaults, which older code may lack.
-Members of different releases compare these bytes, so a change needs a new scheme in core/apply/outcomes.py.
+Members of different releases compare these bytes, so a change needs a new scheme in core/apply/record/outcomes.py.
 """
 
 import re

@@ -33,10 +33,10 @@ from uuid import UUID
 
 import msgpack
 
+from ..._util.introspection import return_type, signature
 from ...errors import CommandFailedError, ConfigError, RaftError
 from ...fsm import OnDiskFSM
 from ...retry_cache.cache import KeyReusedError
-from ...runtime.introspection import return_type, signature
 from .._encoding.codec import as_query_error, pack, read_answer, unpack
 from .._encoding.limits import check_limits
 from .._retries.call_keys import HASH_BYTES, NO_KEYS, RECORD_BYTES, REPEAT, REUSED, REUSED_TEXT

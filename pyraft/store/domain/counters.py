@@ -5,7 +5,7 @@ Such an iterator starts over in each process, so after a restart a new order wou
 
 from inspect import getattr_static, isfunction
 
-from ...runtime.introspection import is_library
+from ..._util.introspection import is_library
 from .schema import Schema
 from .values import is_record_type
 from .writes import Writes, advances_iterator, is_iterator, members_of

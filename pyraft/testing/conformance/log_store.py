@@ -10,10 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from ..._util.overrides import overrides
 from ...errors import LogNotFoundError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore, read_value
-from ...runtime.overrides import overrides
 from .common import _ContractViolation, short
 from .fields import expect_intact
 

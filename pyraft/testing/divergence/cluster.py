@@ -7,7 +7,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from ...core.apply.refusal import Refusal
+from ...core.apply.record.refusal import Refusal
 from ...errors import RaftError
 from ...raft import RaftInternals
 from ...store import Sessions

@@ -12,9 +12,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, get_type_hints
 
+from ..._util.text_files import is_text
 from ...errors import ConfigError
 from ...log import Log
-from ...runtime.text_files import is_text
 
 SUFFIX = ".jsonl"
 MAX_STEPS = 8000

@@ -9,8 +9,8 @@ from hashlib import sha256
 from typing import Any
 
 from ... import __version__
-from ..._results import ResultEncoder
-from ...core.apply.outcomes import RESULTS, VALUES, scheme_of
+from ..._util.results import ResultEncoder
+from ...core.apply.record.outcomes import RESULTS, VALUES, scheme_of
 from ...errors import CommandFailedError, ConfigError
 from ...fsm import FSM, capabilities_of, digest_schema, disk_state
 from ...log import Log

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import BinaryIO
 
+from ..._util.checksums import crc64
 from ...configuration import Configuration
-from ...core.apply.replay import KEPT_LOG_BYTES, RecordFile
+from ...core.apply.record.replay import KEPT_LOG_BYTES, RecordFile
 from ...core.state.checkpoint import CHECKPOINT_KEY
 from ...errors import (
     ConfigError,
@@ -24,7 +25,6 @@ from ...errors import (
 from ...log import Log
 from ...logstore._lmdb.records import MAX_INDEX
 from ...logstore.base import LogStore, StableStore
-from ...runtime.checksums import crc64
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ...snapshots.inmem import VERSION
 from ...transport.base import Transport

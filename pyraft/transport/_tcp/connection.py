@@ -24,8 +24,8 @@ from math import inf
 from typing import Any
 from weakref import WeakSet
 
-from ..._addresses import split_address
-from ..._advice import describe_listen_error
+from ..._util.addresses import split_address
+from ..._util.advice import describe_listen_error
 from ...errors import ConfigError, TransportError
 from ...runtime.resolver import Resolver, socket_address
 from ...runtime.threads import Runtime

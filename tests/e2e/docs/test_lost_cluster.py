@@ -37,7 +37,7 @@ def code_of(page):
 FOUND, POD_FOUND = code_of("replace-a-lost-cluster.md")
 QUORUM = code_of("recover-from-quorum-loss.md")
 GAP = 10**15
-BEYOND_LOOPBACK = "import pyraft._open; pyraft._open.is_loopback_address = lambda address: False"
+BEYOND_LOOPBACK = "import pyraft._raft.open; pyraft._raft.open.is_loopback_address = lambda address: False"
 """Makes the local ports of a process count as the addresses of real machines."""
 TOKEN = "secret"
 IDS = "n1", "n2", "n3"

@@ -16,7 +16,7 @@ import pytest
 
 from pyraft import Client
 from pyraft.cli.members import _print_verification
-from pyraft.core.verification import _OTHER_SCHEMA, _TOO_SLOW
+from pyraft.core.divergence.verification import _OTHER_SCHEMA, _TOO_SLOW
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses, free_ports

@@ -24,7 +24,7 @@ from tests.support.project import PROJECT
 SUBJECTS = ("sqlite", "store", "plain", "example-log", "join")
 
 _LAZY_IMPORTS = (
-    "pyraft._open",
+    "pyraft._raft.open",
     "pyraft.cli.data.check",
     "pyraft.client.client",
     "pyraft.server.http.protocol",

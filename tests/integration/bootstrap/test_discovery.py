@@ -13,8 +13,8 @@ import grpc
 import pytest
 
 from pyraft import CantBootstrapError, NotLeaderError, Raft, RaftState, Server, UnsupportedProtocolError
-from pyraft.core import admission
-from pyraft.core.channel import Channel
+from pyraft.core.channels.channel import Channel
+from pyraft.core.identity import admission
 from pyraft.core.roles import discovery
 from pyraft.messages import (
     AppendEntriesRequest,

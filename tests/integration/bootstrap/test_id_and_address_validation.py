@@ -18,7 +18,7 @@ from pyraft import (
     read_peers_json,
     recover_cluster,
 )
-from pyraft._addresses import check_dialable, check_new_id, display_name
+from pyraft._util.addresses import check_dialable, check_new_id, display_name
 from pyraft.configuration import encode_configuration
 from pyraft.core.rules.election import HardState
 from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state

@@ -13,7 +13,7 @@ from pyraft import (
     UnsupportedProtocolError,
     WouldDeadlockError,
 )
-from pyraft.core.app_rpc import MAX_APP_RPC_BYTES
+from pyraft.core.channels.rpc import MAX_APP_RPC_BYTES
 from pyraft.testing import local_cluster
 from pyraft.transport import InmemTransport
 from tests.support.clusters import (

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from pyraft import WouldDeadlockError
-from pyraft.core.coordination import progress
+from pyraft.core.monitors import progress
 from tests.support.clusters import WAIT_TIMEOUT, GatedRecorder, Recorder, eventually, start_single_server
 from tests.support.ports import free_addresses
 from tests.support.project import environment

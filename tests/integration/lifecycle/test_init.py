@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft import Configuration, Raft, ReadTimeoutError, Store
-from pyraft._addresses import is_loopback_address
+from pyraft._util.addresses import is_loopback_address
 from pyraft.configuration import Server as Member
 from pyraft.configuration import Suffrage
-from pyraft.core.state.founding import FOUNDED, WAITING_FILE
+from pyraft.core.identity.founding import FOUNDED, WAITING_FILE
 from pyraft.server import Server
 from pyraft.transport import TcpTransport, Tls
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
@@ -25,7 +25,7 @@ from tests.support.tokens import OTHER_SECRET, SECRET
 
 @pytest.fixture(autouse=True)
 def real_network(monkeypatch):
-    monkeypatch.setattr("pyraft._open.is_loopback_address", lambda address: False)
+    monkeypatch.setattr("pyraft._raft.open.is_loopback_address", lambda address: False)
     for module in "core.roles.discovery", "cli.init":
         monkeypatch.setattr(f"pyraft.{module}.POLL_SECONDS", 0.02)
 
@@ -83,7 +83,7 @@ def test_other_address(host):
 
 def test_one_address_beyond_loopback_is_enough_to_wait(tmp_path, start, monkeypatch):
     members = addresses(2)
-    monkeypatch.setattr("pyraft._open.is_loopback_address", lambda address: address == members["n1"])
+    monkeypatch.setattr("pyraft._raft.open.is_loopback_address", lambda address: address == members["n1"])
     first, _ = (start(id, members) for id in members)
     wait_until_it_asks(first)
 
@@ -126,7 +126,7 @@ def test_one_command_founds_the_cluster_and_lost_disks_do_not(tmp_path, start, c
 def test_single_server_with_remote_clients_waits(
     tmp_path, monkeypatch, is_remote, has_fixed_port, insecure, waits
 ):
-    monkeypatch.setattr("pyraft._open.is_loopback_address", is_loopback_address)
+    monkeypatch.setattr("pyraft._raft.open.is_loopback_address", is_loopback_address)
     if is_remote:
         monkeypatch.setattr("pyraft.server.server.is_loopback", lambda host: False)
     address, clients = free_addresses(2)

@@ -44,7 +44,7 @@ def test_each_method_is_named(tmp_path, caplog, monkeypatch):
             run_until_named("FSM.digest")
             return lambda: run_until_named("The result of FSM.digest")
 
-    monkeypatch.setattr("pyraft.core.coordination.progress._STALL_SAMPLES", 10**9)
+    monkeypatch.setattr("pyraft.core.monitors.progress._STALL_SAMPLES", 10**9)
     monkeypatch.setattr(Sampler, "wait", exaggerate)
     members = dict(zip(["paused1", "paused2"], free_addresses(2), strict=True))
     with ExitStack() as stack:

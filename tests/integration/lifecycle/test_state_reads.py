@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from pyraft import ConfigError, RaftShutdownError, ReadTimeoutError, ShutdownTimeoutError, WouldDeadlockError
-from pyraft.core import read_index
+from pyraft.core.reads import reader as read_index
 from tests.support.clusters import (
     EXPIRING_TIMEOUT,
     WAIT_TIMEOUT,

@@ -10,7 +10,7 @@ import pytest
 
 import pyraft
 from pyraft import Client, ConfigError, Raft, Store, TransportError
-from pyraft._addresses import check_member_port
+from pyraft._util.addresses import check_member_port
 from pyraft.cli import main
 from pyraft.core.state.problems import describe_peer_error
 from pyraft.integrations import Connection

@@ -67,8 +67,8 @@ class MixedCluster(Cluster):
 @pytest.fixture
 def mixed(monkeypatch, patient_probes):
     # On a busy machine, a slow response would count as silence.
-    monkeypatch.setattr("pyraft.core.coordination.session_support._TIMEOUT", STABLE_TIMEOUT)
-    monkeypatch.setattr("pyraft.core.coordination.session_support._PLAIN_TIMEOUT", STABLE_TIMEOUT)
+    monkeypatch.setattr("pyraft.core.members.session_support._TIMEOUT", STABLE_TIMEOUT)
+    monkeypatch.setattr("pyraft.core.members.session_support._PLAIN_TIMEOUT", STABLE_TIMEOUT)
     with MixedCluster().start() as cluster:
         cluster.elect("n1")
         cluster.members["n1"].raft.barrier().result(WAIT_TIMEOUT)
@@ -115,7 +115,7 @@ def test_the_refusal_ends_with_its_evidence(mixed, change):
 
 def test_a_member_that_never_responds_delays_the_first_session_but_reorders_nothing(mixed, monkeypatch):
     for name in ("_TIMEOUT", "_PLAIN_TIMEOUT"):
-        monkeypatch.setattr(f"pyraft.core.coordination.session_support.{name}", 0.25)
+        monkeypatch.setattr(f"pyraft.core.members.session_support.{name}", 0.25)
     leader, is_over = mixed.gateways["n1"], threading.Event()
     mixed.members["n3"].raft._node.session_support.channel.rpc.handler = lambda _: is_over.wait(WAIT_TIMEOUT)
     first, second = leader.apply(PUT, ttl=60), leader.apply(PUT)

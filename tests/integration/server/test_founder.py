@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from pyraft import Raft, Store
-from pyraft._advice import to_cli_advice
+from pyraft._util.advice import to_cli_advice
 from pyraft.server import Server
 from pyraft.server.join import JoinTargets
 from tests.support.certificates import make_tls

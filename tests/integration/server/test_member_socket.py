@@ -15,10 +15,10 @@ import pytest
 
 from pyraft import Client, ConfigError, NotAppliedError, Raft, run
 from pyraft._program import run as steps
+from pyraft._util.unix_sockets import connect_unix, listen_unix
 from pyraft.cli import cluster as cli_cluster
 from pyraft.logstore._lmdb import directory as store_directory
 from pyraft.raft import RaftInternals
-from pyraft.runtime.unix_sockets import connect_unix, listen_unix
 from pyraft.server import AccessList, App, Gateway, Server, serve_operators
 from pyraft.store import Sessions, Store
 from pyraft.transport import InmemNetwork, InmemTransport

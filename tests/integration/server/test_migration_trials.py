@@ -280,7 +280,7 @@ def test_a_failed_migration_of_a_database_shows_in_the_status(tmp_path, capsys, 
 
 
 def test_a_slow_trial_does_not_get_the_advice_for_a_slow_read_function(sim, monkeypatch, caplog):
-    monkeypatch.setattr("pyraft.core.read_index._SLOW_READ_SECONDS", 0.1)
+    monkeypatch.setattr("pyraft.core.reads.reader._SLOW_READ_SECONDS", 0.1)
     sim.wait(sim.start_trial(1))
     assert "Copy the data" not in caplog.text
 

@@ -8,7 +8,7 @@ import pytest
 
 from pyraft import Client, Replicated, command, query
 from pyraft.cli.main import main
-from pyraft.core.coordination import progress
+from pyraft.core.monitors import progress
 from pyraft.store import SqliteFSM
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http

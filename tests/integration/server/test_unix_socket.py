@@ -9,8 +9,8 @@ from hashlib import sha256
 import pytest
 
 from pyraft import Client, ConfigError, TransportError
+from pyraft._util.unix_sockets import connect_unix, listen_unix
 from pyraft.client.http.endpoints import Endpoint, parse_advertised, parse_endpoints
-from pyraft.runtime.unix_sockets import connect_unix, listen_unix
 from pyraft.server import AccessList, Server
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.ports import free_addresses

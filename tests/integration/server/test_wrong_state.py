@@ -98,7 +98,7 @@ def test_replay_with_another_state_is_refused_until_the_previous_code_returns(se
 
 
 def test_refusal_outlasts_a_snapshot_that_hides_the_changed_replay(serve, monkeypatch):
-    monkeypatch.setattr("pyraft.core.apply.replay.KEPT_LOG_BYTES", 0)
+    monkeypatch.setattr("pyraft.core.apply.record.replay.KEPT_LOG_BYTES", 0)
     with serve(Tally(2)) as raft:
         eventually(lambda: is_refusing(raft))
         raft.snapshot().result(WAIT_TIMEOUT)
@@ -139,7 +139,7 @@ def test_accept_ends_the_refusal(serve, tmp_path, capsys):
 def test_running_member_records_its_hash_without_waiting_for_the_disk(tmp_path, monkeypatch):
     with Cluster(["n1"], root=tmp_path, fsm=Tally) as cluster:
         raft = cluster.start().leader().raft
-        monkeypatch.setattr("pyraft.core.apply.replay.write_durably", lambda *_: pytest.fail("synced"))
+        monkeypatch.setattr("pyraft.core.apply.record.replay.write_durably", lambda *_: pytest.fail("synced"))
         raft.apply(b"5").result(WAIT_TIMEOUT)
 
         eventually((tmp_path / "n1" / "pyraft.digests").exists)

@@ -7,7 +7,7 @@ import pytest
 from fastcrc.crc64 import xz as crc64
 
 from pyraft import Configuration, Server, StorageError, Suffrage, TransportError
-from pyraft.core import install_snapshot
+from pyraft.core.roles import install_snapshot
 from pyraft.core.rules.snapshot_checksum import is_damaged, snapshot_checksum
 from pyraft.core.snapshot.data_crc import data_crc
 from pyraft.snapshots import FileSnapshotStore, SnapshotMeta

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from pyraft.core.install_snapshot import receive_snapshot
+from pyraft.core.roles.install_snapshot import receive_snapshot
 from pyraft.log import Log, LogType
 from pyraft.messages import InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore

@@ -172,7 +172,7 @@ def test_replay_passes_batches_of_at_most_max_append_entries():
 
 
 def test_persist_that_writes_nothing_is_logged_with_its_place(monkeypatch, caplog):
-    monkeypatch.setattr("pyraft.core.coordination.progress._INTERVAL", 0.002)
+    monkeypatch.setattr("pyraft.core.monitors.progress._INTERVAL", 0.002)
 
     def wait_for_warning(sink):
         eventually(lambda: "persist has written nothing" in caplog.text, "the stall is logged")

@@ -476,7 +476,7 @@ def start_with(cluster: Cluster, member: Member, fsm: DiskRecorder) -> None:
 @contextmanager
 def held_transfers(member: Member, monkeypatch) -> Iterator[threading.Event]:
     """Block each snapshot that ``member`` receives until the block ends. The event shows that one has arrived."""
-    from pyraft.core import install_snapshot
+    from pyraft.core.roles import install_snapshot
 
     inside, gate, copy = threading.Event(), threading.Event(), install_snapshot._copy
 

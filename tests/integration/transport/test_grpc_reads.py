@@ -5,7 +5,7 @@ from queue import Queue
 
 import pytest
 
-from pyraft.core import direct_reads
+from pyraft.core.reads import direct as direct_reads
 from pyraft.errors import RaftError, TransportError, UnsupportedProtocolError
 from pyraft.messages import AppendEntriesRequest, RpcHeader
 from pyraft.transport import GrpcTransport

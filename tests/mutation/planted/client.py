@@ -175,7 +175,7 @@ CLIENT_AVAILABILITY = Suite(
     (
         (
             "backlog-is-unlimited",
-            "core/forwarding/admission.py",
+            "core/forwarding/backlog.py",
             "_MAX_BACKLOG_SECONDS = 0.5",
             "_MAX_BACKLOG_SECONDS = 500",
         ),

@@ -117,13 +117,13 @@ OVERLOAD = Suite(
     (
         (
             "overload-deadlines-are-ignored",
-            "core/forwarding/admission.py",
+            "core/forwarding/backlog.py",
             "remaining >= self.seconds_needed(ahead, behind, waited)",
             "True",
         ),
         (
             "overload-member-has-no-share",
-            "core/forwarding/admission.py",
+            "core/forwarding/backlog.py",
             "return max(share - sum(sent), 0)",
             "return 0",
         ),

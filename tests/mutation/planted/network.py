@@ -109,10 +109,10 @@ GRPC_READS = Suite(
             "lambda: pending.responded.set()",
             "pending.responded.set",
         ),
-        ("unsupported-pipeline-reopened", "core/direct_reads.py", "if channel.is_unsupported:", "if False:"),
+        ("unsupported-pipeline-reopened", "core/reads/direct.py", "if channel.is_unsupported:", "if False:"),
         (
             "pipeline-opened-to-slow-peer",
-            "core/direct_reads.py",
+            "core/reads/direct.py",
             "replication.round_trip_s >= ROUND_TIMEOUT",
             "False",
         ),

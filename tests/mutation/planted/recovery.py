@@ -135,7 +135,7 @@ NO_NEW_CLUSTER = Suite(
     (
         (
             "one-loopback-address-founds-cluster",
-            "_open.py",
+            "_raft/open.py",
             "all(map(is_loopback_address, addresses))",
             "any(map(is_loopback_address, addresses))",
         ),

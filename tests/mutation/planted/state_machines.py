@@ -167,7 +167,7 @@ OUTCOMES = Suite(
         ),
         (
             "exception-message-compared",
-            "core/apply/outcomes.py",
+            "core/apply/record/outcomes.py",
             "type(error).__name__.encode()",
             "repr(error).encode()",
         ),
@@ -179,25 +179,25 @@ OUTCOMES = Suite(
         ),
         (
             "thinned-sum-taken-for-exact",
-            "core/apply/outcomes.py",
+            "core/apply/record/outcomes.py",
             "index < exact_from and index % BLOCK",
             "False",
         ),
         (
             "dispute-not-stored",
-            "core/replication/outcomes.py",
+            "core/replication/comparison.py",
             'node.state.save_disputes(_encode(disputes) or b"[]")',
             "pass",
         ),
         (
             "diverged-leader-reports-before-telling-others",
-            "core/replication/outcomes.py",
+            "core/replication/comparison.py",
             "if is_sent or not involves(disputes, [self._node.id]):",
             "if True:",
         ),
         (
             "installed-snapshot-keeps-old-digest",
-            "core/replication/outcomes.py",
+            "core/replication/comparison.py",
             "if history.is_installed and history.start >= dispute.first:",
             "if False:",
         ),
@@ -216,7 +216,7 @@ REPLAY = Suite(
     (
         (
             "changed-code-is-recorded",
-            "core/apply/replay.py",
+            "core/apply/record/replay.py",
             "frame is None and self.changed is None",
             "frame is None",
         ),
@@ -226,8 +226,18 @@ REPLAY = Suite(
             "store = self._scratch_store()",
             "pass",
         ),
-        ("unverified-replay-is-snapshotted", "core/apply/replay.py", "if index < self.end:", "if False:"),
-        ("other-scheme-is-compared", "core/apply/replay.py", "frame.scheme == history.scheme and ", ""),
+        (
+            "unverified-replay-is-snapshotted",
+            "core/apply/record/replay.py",
+            "if index < self.end:",
+            "if False:",
+        ),
+        (
+            "other-scheme-is-compared",
+            "core/apply/record/replay.py",
+            "frame.scheme == history.scheme and ",
+            "",
+        ),
     ),
 )
 

@@ -6,38 +6,43 @@ VERDICTS = Suite(
     "a verdict applies to the state that was compared, and lasts until evidence against it arrives",
     ("tests/sim/safety/test_verdicts.py",),
     (
-        ("verdict-outlasts-a-snapshot", "core/apply/refusal.py", " and verdict.at >= self._replaced_at", ""),
+        (
+            "verdict-outlasts-a-snapshot",
+            "core/apply/record/refusal.py",
+            " and verdict.at >= self._replaced_at",
+            "",
+        ),
         (
             "snapshot-ends-later-verdicts",
-            "core/apply/refusal.py",
+            "core/apply/record/refusal.py",
             "self._replaced_at = index",
             "self._replaced_at = 1 << 64",
         ),
         (
             "late-acquittal-counts",
-            "core/verification.py",
+            "core/divergence/verification.py",
             "if result.index <= self._verdict_index:",
             "if False:",
         ),
         (
             "doubted-members-outvote",
-            "core/verification.py",
+            "core/divergence/verification.py",
             "id in group and id not in in_doubt",
             "id in group",
         ),
         (
             "restart-ends-a-verdict-on-snapshots",
-            "core/judgment.py",
+            "core/divergence/judgment.py",
             " and _has_right_outcomes(node, verdict):",
             ":",
         ),
         (
             "read-precedes-the-verdict",
-            "core/apply/replay.py",
+            "core/apply/record/replay.py",
             "return self.has_other_state and not (self.is_judged",
             "return False and not (self.is_judged",
         ),
-        ("earlier-hash-convicts", "core/apply/replay.py", " and self._found[0] <= at:", ":"),
+        ("earlier-hash-convicts", "core/apply/record/replay.py", " and self._found[0] <= at:", ":"),
     ),
 )
 
@@ -47,19 +52,34 @@ TIES = Suite(
     (
         (
             "refusing-member-is-chosen",
-            "core/judgment.py",
+            "core/divergence/judgment.py",
             ' and not response.get("is_refusing", response.get("is_in_doubt"))',
             "",
         ),
-        ("nonvoter-is-chosen", "core/judgment.py", "if configuration.is_voter(id) and not", "if not"),
-        ("doubted-state-is-chosen", "core/judgment.py", "return not is_suspect, sum", "return True, sum"),
+        (
+            "nonvoter-is-chosen",
+            "core/divergence/judgment.py",
+            "if configuration.is_voter(id) and not",
+            "if not",
+        ),
+        (
+            "doubted-state-is-chosen",
+            "core/divergence/judgment.py",
+            "return not is_suspect, sum",
+            "return True, sum",
+        ),
         (
             "chosen-member-keeps-its-lost-tie",
-            "core/judgment.py",
+            "core/divergence/judgment.py",
             "if is_chosen and refusal.has_lost_tie:",
             "if False:",
         ),
-        ("loser-completes-no-majority", "core/verification.py", " and not refusal.has_lost_tie)", ")"),
+        (
+            "loser-completes-no-majority",
+            "core/divergence/verification.py",
+            " and not refusal.has_lost_tie)",
+            ")",
+        ),
         (
             "outvoted-results-keep-the-chosen-member-from-leading",
             "core/leader/availability.py",

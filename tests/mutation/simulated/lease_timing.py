@@ -35,7 +35,7 @@ MUTANTS = [
     ),
     Mutant(
         "lease-timing-tolerates-late-heartbeat",
-        "core/read_lease.py",
+        "core/reads/lease.py",
         "        leadership.lease = (configurations, until)\n",
         "        until += node.config.heartbeat_timeout / 10\n"
         "        leadership.lease = (configurations, until)\n",

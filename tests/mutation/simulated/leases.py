@@ -21,7 +21,7 @@ MUTANTS = [
     ),
     Mutant(
         "lease-grant-not-saved",
-        "core/read_lease.py",
+        "core/reads/lease.py",
         "            node.state.save_hard_state(replace(hard_state, max_lease_s=config.heartbeat_timeout))",
         "            node.state.hard_state = replace(hard_state, max_lease_s=config.heartbeat_timeout)",
         "Figure 2: persistent state, here the lease duration, is updated before responding to RPCs",
@@ -35,7 +35,7 @@ MUTANTS = [
     ),
     Mutant(
         "transfer-ignores-lease",
-        "core/read_lease.py",
+        "core/reads/lease.py",
         "    return is_free_to_elect(node, candidate) and node.lease_grant.begin_vote(candidate)",
         "    return True",
         "dissertation §6.4.1: a transfer must end the lease, because voters accept the target immediately",
@@ -49,7 +49,7 @@ MUTANTS = [
     ),
     Mutant(
         "lease-clock-ignores-suspend",
-        "core/read_lease.py",
+        "core/reads/lease.py",
         "    now = node.runtime.through_sleep()\n",
         "    now = node.runtime.now()\n",
         "CLOCK_MONOTONIC does not advance while the machine is suspended",
@@ -73,21 +73,21 @@ MUTANTS = [
     ),
     Mutant(
         "lease-read-before-first-commit",
-        "core/read_lease.py",
+        "core/reads/lease.py",
         "    return commit if is_readable else None",
         "    return commit",
         "dissertation §6.4, step 1: a new leader may not know the commit index yet",
     ),
     Mutant(
         "lease-read-index-taken-too-early",
-        "core/read_lease.py",
+        "core/reads/lease.py",
         "    was_readable = leadership.is_readable\n",
         "    was_readable = True\n",
         "the term's first commit may happen between reading the commit index and checking that it is valid",
     ),
     Mutant(
         "lease-read-before-apply",
-        "core/read_lease.py",
+        "core/reads/lease.py",
         "    if node.fsm.applied.index < commit or not has_lease(node, leadership):",
         "    if not has_lease(node, leadership):",
         "dissertation §6.4, step 4: the state machine must have reached the read index",

@@ -34,7 +34,7 @@ MUTANTS = [
     ),
     Mutant(
         "foreign-log-matched-by-index-and-term",
-        "core/state/foreign_logs.py",
+        "core/identity/foreign_logs.py",
         "        return None if checkpoint is None else _describe_checkpoint(checkpoint)\n",
         "        return None\n",
         "§5.3: Log Matching holds only within a cluster, and all new clusters start with the same indexes "
@@ -42,7 +42,7 @@ MUTANTS = [
     ),
     Mutant(
         "cluster-id-not-compared",
-        "core/cluster_filter.py",
+        "core/identity/cluster_filter.py",
         'if not named or state.cluster_id in (b"", named):',
         "if True:",
         "docs/design/replication.md: a server handles no request from another cluster",
@@ -56,7 +56,7 @@ MUTANTS = [
     ),
     Mutant(
         "cluster-id-required-of-empty-server",
-        "core/cluster_filter.py",
+        "core/identity/cluster_filter.py",
         'state.cluster_id in (b"", named)',
         "state.cluster_id == named",
         "docs/design/replication.md: a request is rejected only if both sides have a cluster ID",

@@ -42,7 +42,7 @@ MUTANTS = [
     ),
     Mutant(
         "overtaken-restore-drops-the-next",
-        "core/install_snapshot.py",
+        "core/roles/install_snapshot.py",
         "    node.fsm.restore(meta, node.snapshots.opener(meta))\n",
         '    if node.fsm.user_code.name != "FSM.restore":\n'
         "        node.fsm.restore(meta, node.snapshots.opener(meta))\n",
@@ -50,7 +50,7 @@ MUTANTS = [
     ),
     Mutant(
         "overtaken-transfer-installed",
-        "core/install_snapshot.py",
+        "core/roles/install_snapshot.py",
         "    if request.last_log_index > state.commit_index:\n",
         "    if stored is not None or request.last_log_index > state.commit_index:\n",
         "a snapshot that was needed when its transfer began may be obsolete when it ends",

@@ -10,21 +10,21 @@ from .mutant import Mutant
 MUTANTS = [
     Mutant(
         "read-without-quorum-check",
-        "core/leader/read_index.py",
+        "core/reads/rounds.py",
         "        confirmed = quorum_contact(self._contacts())\n",
         "        confirmed = inf\n",
         "dissertation §6.4, step 3: another leader may have been elected without this leader's knowledge",
     ),
     Mutant(
         "read-confirmed-by-earlier-response",
-        "core/leader/read_index.py",
+        "core/reads/rounds.py",
         "        confirmed = quorum_contact(self._contacts())\n",
         "        confirmed = quorum_contact(self._contacts()) + self._node.config.leader_lease_timeout\n",
         "dissertation §6.4, step 3: the heartbeat round must start after the read arrives",
     ),
     Mutant(
         "read-index-before-first-commit",
-        "core/leader/read_index.py",
+        "core/reads/rounds.py",
         "        if may_read:\n",
         "        if may_read is not None:\n",
         "dissertation §6.4, step 1: a new leader's commit index may be stale",
@@ -60,7 +60,7 @@ MUTANTS = [
     ),
     Mutant(
         "follower-reads-at-own-commit-index",
-        "core/read_index.py",
+        "core/reads/reader.py",
         '            return ReadTimeoutError("no leader is known")\n',
         '            return ReadTimeoutError("no leader is known")\n'
         "        if node.state.role is not RaftState.LEADER:\n            return node.state.commit_index\n",
@@ -68,7 +68,7 @@ MUTANTS = [
     ),
     Mutant(
         "late-read-joins-current-round",
-        "core/read_index.py",
+        "core/reads/reader.py",
         "                self._waiting.append(event)\n                self._next_deadline",
         "                (self._in_round or self._waiting).append(event)\n"
         "                self._next_deadline",
@@ -76,7 +76,7 @@ MUTANTS = [
     ),
     Mutant(
         "first-confirmation-completes-all-reads",
-        "core/leader/read_index.py",
+        "core/reads/rounds.py",
         "        done = [read for read in self._pending if read.at < confirmed]\n"
         "        self._pending = [read for read in self._pending if read.at >= confirmed]\n",
         "        done = self._pending if self._pending[0].at < confirmed else []\n"
@@ -85,7 +85,7 @@ MUTANTS = [
     ),
     Mutant(
         "new-read-postpones-pending-reads",
-        "core/leader/read_index.py",
+        "core/reads/rounds.py",
         "        self._pending += [_PendingRead(now, commit, callback) for callback in callbacks]\n",
         "        self._pending = [read._replace(at=now) for read in self._pending]\n"
         "        self._pending += [_PendingRead(now, commit, callback) for callback in callbacks]\n",
@@ -93,21 +93,21 @@ MUTANTS = [
     ),
     Mutant(
         "pending-reads-lost-at-step-down",
-        "core/leader/read_index.py",
+        "core/reads/rounds.py",
         "        callbacks = [*self._deferred, *(read.callback for read in self._pending)]\n",
         "        callbacks = [*self._deferred]\n",
         "a leader that steps down must fail both its deferred and its pending reads",
     ),
     Mutant(
         "earlier-round-response-accepted",
-        "core/read_index.py",
+        "core/reads/reader.py",
         "            if outcome is not None and outcome.round is this_round:\n",
         "            if outcome is not None:\n",
         "after a round times out, reads use its late response and return stale data",
     ),
     Mutant(
         "round-uses-earliest-deadline",
-        "core/read_index.py",
+        "core/reads/reader.py",
         "        latest_deadline = max(read.deadline for read in self._in_round)\n",
         "        latest_deadline = min(read.deadline for read in self._in_round)\n",
         "on a slow link, reads with short timeouts make reads with long timeouts fail too",
@@ -121,7 +121,7 @@ MUTANTS = [
     ),
     Mutant(
         "reads-lost-during-failed-round",
-        "core/read_index.py",
+        "core/reads/reader.py",
         "            self._waiting = [read for read in reads if not read.future.done()] + self._waiting\n",
         "            self._waiting = reads\n",
         "a read that arrives while a round fails never finishes, not even at its deadline",
@@ -135,7 +135,7 @@ MUTANTS = [
     ),
     Mutant(
         "pending-reads-share-read-index",
-        "core/leader/read_index.py",
+        "core/reads/rounds.py",
         "        now, commit = self._node.runtime.now(), self._node.state.commit_index\n",
         "        now = self._node.runtime.now()\n"
         "        commit = self._pending[-1].commit if self._pending else self._node.state.commit_index\n",
@@ -143,14 +143,14 @@ MUTANTS = [
     ),
     Mutant(
         "waiting-read-deadlines-ignored",
-        "core/read_index.py",
+        "core/reads/reader.py",
         "        pending = [*self._waiting, *self._in_round, *self._confirmed]\n",
         "        pending = [*self._in_round, *self._confirmed]\n",
         "after one read times out on a server without a leader, the others exceed their timeouts",
     ),
     Mutant(
         "read-request-counts-during-membership-change",
-        "core/direct_reads.py",
+        "core/reads/direct.py",
         "configurations.latest_index != configurations.committed_index or node.id not in voters",
         "configurations.latest_index == configurations.committed_index and node.id not in voters",
         "dissertation §4.2.2: a leader that is removing itself forms no quorum with one of three voters",
@@ -158,7 +158,7 @@ MUTANTS = [
     ),
     Mutant(
         "direct-round-counts-demoted-leader",
-        "core/direct_reads.py",
+        "core/reads/direct.py",
         " or node.id not in voters",
         "",
         "dissertation §4.2.2: a leader has no vote between the commit of its demotion and its step-down",

@@ -89,7 +89,7 @@ MUTANTS = (
     ),
     Mutant(
         name="release-missed-entries-are-not-verified",
-        file="core/replication/outcomes.py",
+        file="core/replication/comparison.py",
         before="self.uncompared.add(member)",
         after="pass",
         source="a member that was down applies acknowledged entries with a changed rule",

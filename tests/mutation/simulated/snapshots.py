@@ -50,7 +50,7 @@ MUTANTS = [
     ),
     Mutant(
         "stale-snapshot-installed",
-        "core/install_snapshot.py",
+        "core/roles/install_snapshot.py",
         "    if request.last_log_index > state.commit_index:\n",
         "    if request.last_log_index > 0:\n",
         "Figure 13, step 6: an older snapshot must not replace a newer state",
@@ -118,7 +118,7 @@ MUTANTS = [
     ),
     Mutant(
         "log-not-compacted-after-install",
-        "core/install_snapshot.py",
+        "core/roles/install_snapshot.py",
         "    finish_catch_up(node)\n    node.compact()\n",
         "    finish_catch_up(node)\n",
         "the log is compacted after a snapshot is installed, as it is after a snapshot is taken",
@@ -190,7 +190,7 @@ MUTANTS = [
     ),
     Mutant(
         "snapshot-within-stale-log-rejected",
-        "core/install_snapshot.py",
+        "core/roles/install_snapshot.py",
         "    if request.last_log_index > state.commit_index:\n",
         "    if request.last_log_index > state.log.last.index:\n",
         "a former leader with a long uncommitted log keeps rejecting the snapshot that it needs",

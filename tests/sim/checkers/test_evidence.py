@@ -11,8 +11,8 @@ from pyraft import Config
 from pyraft.core import rpc_handlers
 from pyraft.core.apply.forwarded import ForwardedOutcomes
 from pyraft.core.forwarding.duplicates import DuplicateFilter
-from pyraft.core.leader import read_index
-from pyraft.core.read_index import ReadIndexThread
+from pyraft.core.reads import rounds as read_index
+from pyraft.core.reads.reader import ReadIndexThread
 from pyraft.core.rules import read_lease
 from pyraft.core.snapshot import startup
 from pyraft.core.state.lease_grant import LeaseGrant

@@ -10,8 +10,8 @@ from pyraft.core.leader import membership
 from pyraft.core.leader.check_quorum import CheckQuorum
 from pyraft.core.leader.inflight import InflightList
 from pyraft.core.leader.leader import Leader
-from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
+from pyraft.core.reads.rounds import ReadIndexRounds
 from pyraft.core.rules.membership import Configurations
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.futures import ApiCallKind

@@ -9,15 +9,15 @@ from random import Random
 import pytest
 
 from pyraft import ConfigError
-from pyraft.core.cluster_filter import ClusterFilter
-from pyraft.core.coordination.priority import LeaderPriority
-from pyraft.core.direct_reads import DirectReads
-from pyraft.core.forwarding.admission import Admission
+from pyraft.core.forwarding.backlog import Admission
+from pyraft.core.identity.cluster_filter import ClusterFilter
 from pyraft.core.leader.forwarded import ForwardedCommands
 from pyraft.core.leader.give_way import GiveWay
-from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
-from pyraft.core.read_index import ReadIndexThread
+from pyraft.core.members.priority import LeaderPriority
+from pyraft.core.reads.direct import DirectReads
+from pyraft.core.reads.reader import ReadIndexThread
+from pyraft.core.reads.rounds import ReadIndexRounds
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.roles.follower import Follower
 from pyraft.core.state.events import CommandsForwarded

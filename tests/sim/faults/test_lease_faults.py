@@ -5,9 +5,9 @@ from math import inf
 import pytest
 
 from pyraft import Config, raft
-from pyraft.core import read_lease
 from pyraft.core.leader.transfer import LeadershipTransfer
-from pyraft.core.read_lease import has_lease
+from pyraft.core.reads import lease as read_lease
+from pyraft.core.reads.lease import has_lease
 from pyraft.core.roles import candidate
 from pyraft.core.rules import read_lease as lease_rules
 from pyraft.core.state.lease_grant import LeaseGrant

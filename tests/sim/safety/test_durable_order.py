@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from pyraft.core.apply.replay import _decode
+from pyraft.core.apply.record.replay import _decode
 from pyraft.testing.sim.stores import SimRecordFile
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm, encode_command
 from tests.support.recovery_scripts import PROCEDURES, RecoveryScript, either_state, new_member

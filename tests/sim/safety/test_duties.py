@@ -20,7 +20,7 @@ from pyraft import (
     Store,
     command,
 )
-from pyraft.core.app_rpc import NoListenerError
+from pyraft.core.channels.rpc import NoListenerError
 from pyraft.raft import RaftInternals
 from pyraft.server import Gateway
 from pyraft.store import commands, encode_call, extensions, read_answer

@@ -67,7 +67,7 @@ def test_record_without_a_value_is_compared_by_its_bytes(price, answer):
 
 
 def test_members_compare_bytes_if_one_reports_no_value(monkeypatch):
-    monkeypatch.setattr("pyraft._snapshot_values.hash_value", partial(next_value, iter(range(10**6))))
+    monkeypatch.setattr("pyraft._util.snapshot_values.hash_value", partial(next_value, iter(range(10**6))))
     with Tills(3, Till) as cluster:
         cluster.deploy(follower(cluster), wording="done")
         cluster.sell(6)

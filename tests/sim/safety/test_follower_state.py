@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft.core.install_snapshot import on_install_snapshot
+from pyraft.core.roles.install_snapshot import on_install_snapshot
 from pyraft.core.rpc_handlers import apply_committed, handle_request, on_commit_learned
 from pyraft.core.rules.election import CatchUpTarget, HardState
 from pyraft.core.rules.log_checksum import encode_single_checkpoint

@@ -8,8 +8,8 @@ import pytest
 
 from pyraft import RaftError, StorageError
 from pyraft.core.context import NodeContext
+from pyraft.core.divergence.verification import Verifier
 from pyraft.core.rules.election import CatchUpTarget
-from pyraft.core.verification import Verifier
 from pyraft.errors import TransportError, VerificationFailedError
 from pyraft.fsm import SnapshotStream, StreamableSnapshot
 from pyraft.futures import RaftFuture

@@ -119,7 +119,7 @@ def test_later_choice_ends_the_tie_that_its_member_has_lost_in_an_overlapping_ru
     with agreed() as cluster:
         servers = split(cluster, 5, 6, 7)
         # Another leader has collected the responses before the first verdict arrived.
-        monkeypatch.setattr("pyraft.core.verification.choose_member", lambda *_: servers[1].id)
+        monkeypatch.setattr("pyraft.core.divergence.verification.choose_member", lambda *_: servers[1].id)
         verify(cluster)
 
         assert answers(cluster, servers) == [None, 6, None]

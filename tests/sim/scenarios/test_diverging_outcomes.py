@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from pyraft import FSM, BatchingFSM, Config, Configuration
-from pyraft.core.apply import outcomes
-from pyraft.core.replication import outcomes as comparison
+from pyraft.core.apply.record import outcomes
+from pyraft.core.replication import comparison as comparison
 from pyraft.status import Divergence
 from pyraft.store import Replicated, Sessions, Store, command, encode_call
 from pyraft.testing import SimCluster, Violation

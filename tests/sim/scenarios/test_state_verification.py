@@ -5,7 +5,7 @@ import hashlib
 import pytest
 
 from pyraft import Config, Configuration, Divergence, FSMSnapshot, Server, Suffrage
-from pyraft.core.verification import find_differing
+from pyraft.core.divergence.verification import find_differing
 from pyraft.errors import ConfigError, NotLeaderError, RaftShutdownError, VerificationFailedError
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster, Violation

@@ -7,7 +7,7 @@ import pytest
 from pyraft.snapshots import InmemSnapshotStore
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, GatedRecorder, config, eventually
 
-PROGRESS = "pyraft.core.coordination.progress"
+PROGRESS = "pyraft.core.monitors.progress"
 
 
 class Failing:
@@ -36,7 +36,7 @@ def single_server(**options):
         "pyraft.runtime.cpu_usage._thread_clocks",
         "pyraft.runtime.cpu_usage._full_collections",
         "pyraft.runtime.cpu_usage.Sampler.wait",
-        "pyraft.core.coordination.pauses.PauseWarnings._check_pause",
+        "pyraft.core.monitors.pauses.PauseWarnings._check_pause",
         f"{PROGRESS}.ProgressMonitor._sample_fsm",
         f"{PROGRESS}.ProgressMonitor._sample_persist",
         f"{PROGRESS}.ProgressMonitor._sample_commit",
@@ -44,7 +44,7 @@ def single_server(**options):
         f"{PROGRESS}.ProgressMonitor._log_new_problems",
         "pyraft.core.apply.errors.UnreadErrors.log_pending",
         "pyraft.core.state.problems.Problems.log_periodically",
-        "pyraft.core.disk_monitor.DiskSpaceMonitor.check",
+        "pyraft.core.snapshot.disk_space.DiskSpaceMonitor.check",
         "pyraft.transport.InmemTransport.problems",
     ],
 )
@@ -102,12 +102,12 @@ def test_stall_is_reported_without_a_stack(failing, monkeypatch):
 @pytest.mark.parametrize(
     "check",
     [
-        "pyraft.core.coordination.missed_entries.MissedEntries.check",
-        "pyraft.core.disk_monitor.SnapshotMonitor.check",
+        "pyraft.core.divergence.missed_entries.MissedEntries.check",
+        "pyraft.core.monitors.files.SnapshotMonitor.check",
     ],
 )
 def test_check_of_the_data_still_stops_the_server(check, failing, monkeypatch, tmp_path):
-    monkeypatch.setattr("pyraft.core.disk_monitor.CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr("pyraft.core.monitors.files.CHECK_INTERVAL", 0.01)
     monkeypatch.setattr(check, failing)
     with Cluster(["observed"], root=tmp_path) as cluster:
         raft = cluster.start("observed").members["observed"].raft

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pyraft.core.apply.recorded_states import StateHash
-from pyraft.core.judgment import Comparison, judge
+from pyraft.core.apply.record.states import StateHash
+from pyraft.core.divergence.judgment import Comparison, judge
 from pyraft.core.state.verdict import Verdict
 from pyraft.status import Verification
 from pyraft.testing import SimCluster

@@ -7,7 +7,7 @@ import pytest
 
 from pyraft import Config, StorageError
 from pyraft.core.context import NodeContext
-from pyraft.core.read_lease import begin_vote, end_vote, grant_lease
+from pyraft.core.reads.lease import begin_vote, end_vote, grant_lease
 from pyraft.core.roles.base import handle_timeout_now
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.rpc_handlers import (

@@ -2,7 +2,7 @@
 
 import threading
 
-from pyraft.core.notifier import Notifier
+from pyraft.core.apply.notifier import Notifier
 from pyraft.errors import NotLeaderError
 from pyraft.futures import RaftFuture
 from pyraft.runtime.threads import ThreadRuntime

@@ -6,9 +6,9 @@ from zlib import crc32
 import pytest
 
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.apply import outcomes
 from pyraft.core.apply.fsm_runner import FsmRunner
-from pyraft.core.apply.outcomes import RESULTS, OutcomeHistory
+from pyraft.core.apply.record import outcomes
+from pyraft.core.apply.record.outcomes import RESULTS, OutcomeHistory
 from pyraft.core.rules.disputes import Dispute, assign_majorities
 from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CommandFailedError, ConflictError

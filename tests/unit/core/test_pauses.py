@@ -4,7 +4,7 @@ from threading import Event
 
 import pytest
 
-from pyraft.core.coordination.pauses import PauseMonitor, PauseWarnings
+from pyraft.core.monitors.pauses import PauseMonitor, PauseWarnings
 from pyraft.runtime.cpu_usage import Call, Sample
 from tests.support.nodes import server
 from tests.support.project import without_pauses

@@ -10,7 +10,7 @@ from pyraft import FSM, FSMSnapshot, Log
 from pyraft.configuration import Configuration
 from pyraft.core.apply.events import CapturedState
 from pyraft.core.apply.persist import copy_all, persist, write_snapshot
-from pyraft.core.install_snapshot import _copy
+from pyraft.core.roles.install_snapshot import _copy
 from pyraft.errors import RaftError, SnapshotFailedError
 from pyraft.fsm import capture_digest
 from pyraft.snapshots.inmem import InmemSnapshotStore

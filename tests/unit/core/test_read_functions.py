@@ -8,8 +8,8 @@ from types import MethodType
 import pytest
 
 from pyraft import query
-from pyraft.core import read_index
-from pyraft.core.read_index import _needs_no_argument
+from pyraft.core.reads import reader as read_index
+from pyraft.core.reads.reader import _needs_no_argument
 
 PARAMETERS = [
     "",

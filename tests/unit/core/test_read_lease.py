@@ -10,7 +10,7 @@ import pytest
 from pyraft import Config, Configuration, Suffrage
 from pyraft.configuration import Server
 from pyraft.core.apply.staged_restore import StagedRestore
-from pyraft.core.read_lease import has_lease, leads_by_lease, lease_read_index
+from pyraft.core.reads.lease import has_lease, leads_by_lease, lease_read_index
 from pyraft.core.replication.heartbeat import Heartbeat
 from pyraft.core.rpc_handlers import on_request_vote
 from pyraft.core.rules.membership import Change, Configurations

@@ -3,7 +3,7 @@
 import threading
 from types import SimpleNamespace
 
-from pyraft.core.apply.refusal import Refusal
+from pyraft.core.apply.record.refusal import Refusal
 from pyraft.core.rules.verification_schedule import VerificationSchedule
 from pyraft.core.snapshot import peer_streams
 from pyraft.core.state.verdict import Verdict

@@ -3,7 +3,7 @@
 import pytest
 
 from pyraft.configuration import Configuration
-from pyraft.core.disk_monitor import file_checks
+from pyraft.core.monitors.files import file_checks
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LogCache, LogStore
 from pyraft.snapshots import InmemSnapshotStore

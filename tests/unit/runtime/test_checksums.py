@@ -5,7 +5,7 @@ import zlib
 
 import pytest
 
-from pyraft.runtime.checksums import MAX_CRC_BYTES, crc32_holding_gil
+from pyraft._util.checksums import MAX_CRC_BYTES, crc32_holding_gil
 
 
 @pytest.mark.parametrize("size", [0, 1, MAX_CRC_BYTES, MAX_CRC_BYTES + 1, 3 * MAX_CRC_BYTES + 7])

@@ -11,9 +11,9 @@ import pytest
 
 import pyraft
 from pyraft import StorageError
+from pyraft._util import fs
+from pyraft._util import fs as mounts
 from pyraft.logstore import LMDBStore
-from pyraft.runtime import fs
-from pyraft.runtime import fs as mounts
 
 
 @pytest.fixture

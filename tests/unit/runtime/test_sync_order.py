@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pyraft import Config, Configuration, Log, RaftError, bootstrap_cluster
-from pyraft.core.apply.replay import RecordFile
+from pyraft.core.apply.record.replay import RecordFile
 from pyraft.logstore import InmemStore
 from pyraft.recovery import recover_cluster
 from pyraft.snapshots import FileSnapshotStore, SnapshotMeta

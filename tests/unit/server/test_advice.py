@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 import pyraft
-from pyraft._advice import ADVICE, shell_word, to_cli_advice
+from pyraft._util.advice import ADVICE, shell_word, to_cli_advice
 from pyraft.cli.members import _print_verification
 from pyraft.configuration import Configuration, Server, Suffrage
+from pyraft.core.divergence.verification import _reason
 from pyraft.core.rules.bootstrap import PeerInfo, describe_mismatch, describe_non_member, describe_wait
 from pyraft.core.rules.membership import Change, MembershipChange
 from pyraft.core.state.problems import describe_peer_error, outgrown_warnings, startup_warnings
-from pyraft.core.verification import _reason
 from pyraft.errors import TransportError
 from pyraft.server.server import _listen
 from pyraft.transport import GrpcTransport, TcpTransport
@@ -124,7 +124,7 @@ def real_messages():
     """Return the sentences in the library's source, and the messages that it assembles from parts."""
     package = Path(pyraft.__file__).parent
     files = [*package.glob("core/**/*.py"), *package.glob("server/**/*.py")]
-    files += [package / "_open.py", package / "_addresses.py"]
+    files += [package / "_raft/open.py", package / "_util/addresses.py"]
     literals = [text for file in files for text in string_literals(ast.parse(file.read_text("utf-8")))]
     return [
         *(text for text in literals if " " in text),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft.core.verification import _comparable_digests
+from pyraft.core.divergence.verification import _comparable_digests
 from pyraft.store._sessions.digest import capture_both
 from tests.support.class_shapes import define, used
 

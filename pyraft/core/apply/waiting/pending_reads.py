@@ -7,8 +7,8 @@ from ...state.node_log import NodeLog
 from ..applied import AppliedState
 from ..events import ReadAt
 from ..fsm_snapshots import FsmSnapshots
-from ..refusal import Refusal
-from ..replay import ReplayCheck
+from ..record.refusal import Refusal
+from ..record.replay import ReplayCheck
 from ..thread_status import ThreadStatus
 
 

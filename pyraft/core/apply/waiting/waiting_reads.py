@@ -7,7 +7,7 @@ from ....futures import RaftFuture
 from ....runtime.threads import Runtime
 from ..applied import AppliedState
 from ..events import READ_FUNCTION
-from ..refusal import Refusal
+from ..record.refusal import Refusal
 from ..thread_status import ThreadStatus
 from .pending_reads import PendingReads
 

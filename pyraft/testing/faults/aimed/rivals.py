@@ -5,7 +5,7 @@ from dataclasses import replace
 from math import inf
 from random import Random
 
-from ....core.read_lease import has_lease
+from ....core.reads.lease import has_lease
 from ....errors import RaftError
 from ...checkers.futures import ApiCallKind
 from ...cluster import SimCluster, SimServer

@@ -3,8 +3,8 @@
 import pytest
 
 from pyraft import ConfigError, RaftFuture, RaftShutdownError, ReadTimeoutError, UnsupportedProtocolError
-from pyraft.core.leader.read_index import ReadIndexRounds
-from pyraft.core.read_index import ReadIndexThread
+from pyraft.core.reads.reader import ReadIndexThread
+from pyraft.core.reads.rounds import ReadIndexRounds
 from pyraft.messages import ReadIndexRequest, TimeoutNowResponse
 from pyraft.runtime.limits import Limits
 from pyraft.transport.base import IncomingRpc, OtherClusterError

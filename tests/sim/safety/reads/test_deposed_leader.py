@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyraft.core.direct_reads import ROUND_TIMEOUT
+from pyraft.core.reads.direct import ROUND_TIMEOUT
 from pyraft.core.state.leadership import Leadership
 from pyraft.core.state.node_state import NodeState
 from pyraft.messages import AppendEntriesResponse, ReadIndexRequest

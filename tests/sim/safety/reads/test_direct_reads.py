@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from pyraft import Config, RaftShutdownError, ReadTimeoutError, TransportError, UnsupportedProtocolError
-from pyraft.core.direct_reads import ROUND_TIMEOUT, DirectReads
+from pyraft.core.reads.direct import ROUND_TIMEOUT, DirectReads
 from pyraft.testing import SimCluster
 from pyraft.testing.sim.network import SimTransport
 from pyraft.testing.sim_kv import encode_command
@@ -205,7 +205,7 @@ def test_no_pipeline_is_opened_while_heartbeats_are_slower_than_a_round(monkeypa
     monkeypatch.setattr(SimTransport, "_pipeline_for_reads", lambda *arguments: opened.append(arguments))
     with SimCluster(3, 1, config=CONFIG) as cluster:
         with monkeypatch.context() as slow:
-            slow.setattr("pyraft.core.direct_reads.ROUND_TIMEOUT", 1e-9)
+            slow.setattr("pyraft.core.reads.direct.ROUND_TIMEOUT", 1e-9)
             assert Rounds(cluster, slow).read().done() and not opened
         cluster.run(0.3)
         assert opened

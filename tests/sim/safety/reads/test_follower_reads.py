@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from pyraft import Config
-from pyraft.core import read_index
+from pyraft.core.reads import reader as read_index
 from pyraft.core.state.events import CommitLearned
 from pyraft.messages import ReadIndexRequest
 from pyraft.testing import SimCluster

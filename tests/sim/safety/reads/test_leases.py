@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from pyraft import RaftFuture, TransportError
-from pyraft.core.read_lease import is_free_to_elect
+from pyraft.core.reads.lease import is_free_to_elect
 from pyraft.core.state.events import ReadIndexRequested, TransferRequested
 from pyraft.messages import GIVES_LEASE_BACK, AppendEntriesRequest, RequestVoteRequest, TimeoutNowRequest
 from tests.support.read_scripts import LEADER_READS, TIMEOUT, calls, streams

@@ -3,7 +3,7 @@
 import pytest
 
 from pyraft import TransportError
-from pyraft.core.direct_reads import ROUND_TIMEOUT
+from pyraft.core.reads.direct import ROUND_TIMEOUT
 from pyraft.testing.sim.network import SimTransport
 from tests.support.read_scripts import TIMEOUT, streams
 
@@ -25,7 +25,7 @@ def open_streams(cluster):
 
 
 def test_pipeline_is_kept_while_in_use_and_closed_when_idle(script, monkeypatch):
-    monkeypatch.setattr("pyraft.core.direct_reads._IDLE_SECONDS", 0.3)
+    monkeypatch.setattr("pyraft.core.reads.direct._IDLE_SECONDS", 0.3)
     cluster = script(2)
     before = open_streams(cluster)
     cluster.run(0.25)

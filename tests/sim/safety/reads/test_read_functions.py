@@ -36,7 +36,7 @@ def test_function_that_would_read_later_is_rejected(script):
 
 @pytest.mark.parametrize("path", ["direct", "lease"])
 def test_slow_function_is_reported_and_an_expired_one_is_never_called(script, path, caplog, monkeypatch):
-    monkeypatch.setattr("pyraft.core.read_index._SLOW_READ_SECONDS", 0.1)
+    monkeypatch.setattr("pyraft.core.reads.reader._SLOW_READ_SECONDS", 0.1)
     cluster, called = script(1, path), []
     raft, runner = cluster["n1"], cluster["n1"]._node.context.fsm
 
@@ -88,7 +88,7 @@ def test_callback_that_is_added_while_the_read_completes_is_called(script, monke
 
 
 def test_slow_function_without_a_name_is_reported_while_more_reads_arrive(script, caplog, monkeypatch):
-    monkeypatch.setattr("pyraft.core.read_index._SLOW_READ_SECONDS", 0.1)
+    monkeypatch.setattr("pyraft.core.reads.reader._SLOW_READ_SECONDS", 0.1)
     cluster = script(1, "lease")
     function = partial(lambda: cluster.scheduler.sleep(0.25))
     cluster["n1"].read(function)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft.core.direct_reads import ROUND_TIMEOUT
+from pyraft.core.reads.direct import ROUND_TIMEOUT
 from pyraft.testing.sim.rpc import SimPipeline
 from tests.support.read_scripts import streams
 

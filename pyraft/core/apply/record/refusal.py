@@ -1,0 +1,87 @@
+"""Whether a server refuses reads and commands because its state is known to be wrong.
+
+Such a server still votes, and stores and applies the log. See docs/design/state-machines.md.
+"""
+
+from collections.abc import Callable
+
+from ...._util.addresses import display_name
+from ....errors import WrongStateError
+from ...state.verdict import Verdict
+
+_REMEDY = (
+    "Use another member. This one serves again once its state equals theirs, such as after a restart with the right "
+    "code. If the change was intended, stop it and run `pyraft accept DIR`"
+)
+SNAPSHOT_DOUBT = (
+    ". The state machine has no digest(), so its snapshots were compared, which can differ although the states are "
+    "equal. A digest() would settle that"
+)
+"""The end of a cause that rests on the hashes of snapshots."""
+
+
+class Refusal:
+    """The two causes of a refusal. Any thread may read them.
+
+    Each attribute has one writer, so the FSM thread needs no lock to end a verdict that is just arriving.
+
+    Attributes:
+        latest_verdict: The latest verdict, even if a snapshot has ended it. Written by the verification.
+        replay: How the replay contradicts the original run, or "". Written by the FSM thread.
+        on_change: Called after each change. It must not block.
+    """
+
+    def __init__(self, server_id: str) -> None:
+        self._server_id = server_id
+        self._replaced_at = 0  # Written by the FSM thread.
+        self.latest_verdict: Verdict | None = None
+        self.replay = ""
+        self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def verdict(self) -> Verdict | None:
+        """The verdict against the current state, or None."""
+        verdict = self.latest_verdict
+        return verdict if verdict is not None and verdict.at >= self._replaced_at else None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether nothing may be answered from the state."""
+        return bool(self.replay) or (self.latest_verdict is not None and self.verdict is not None)
+
+    @property
+    def has_lost_tie(self) -> bool:
+        """Whether there is a verdict, but no majority behind it."""
+        return (verdict := self.verdict) is not None and verdict.is_tie
+
+    def describe(self) -> str:
+        """Return what the server does, the remedy and the cause."""
+        verdict = self.verdict
+        cause = verdict.reason if verdict is not None else self.replay or "it has just ended"
+        name = display_name(self._server_id)
+        if self.has_lost_tie:
+            return f"{name} refuses reads and commands, because {cause}"
+        return f"{name} refuses reads and commands, because its state is wrong. {_REMEDY}. The cause: {cause}"
+
+    def error(self) -> WrongStateError:
+        """Return the error for a read, or for a command that has not been queued."""
+        return WrongStateError(self.describe())
+
+    def set_verdict(self, verdict: Verdict | None) -> None:
+        """Begin or end the refusal that follows from a comparison with the other members."""
+        if verdict != self.latest_verdict:
+            self.latest_verdict = verdict
+            self.on_change()
+
+    def set_replay(self, reason: str) -> None:
+        """Begin the refusal that follows from a changed replay, or end it with an empty ``reason``."""
+        if reason != self.replay:
+            self.replay = reason
+            self.on_change()
+
+    def on_state_replaced(self, index: int) -> None:
+        """End the verdicts about the state that a snapshot at ``index`` has replaced."""
+        had_verdict = self.verdict is not None
+        self._replaced_at = index
+        if had_verdict:
+            self.on_change()

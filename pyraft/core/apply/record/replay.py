@@ -1,0 +1,440 @@
+"""The comparison of a replay with the run that first applied the same entries.
+
+The FSM thread appends the sums of outcomes.py to a file, one frame for each batch. The file is not synced: it
+survives the death of the process, and what a power loss takes is merely not compared. A frame is never
+replaced by that of a later run, unless an operator accepts it.
+
+The state is compared too, where recorded_states.py has its hash. A difference of either kind may be one of form, which
+would take every member out of service, so a server refuses calls only after both. See docs/design/state-machines.md.
+"""
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from shutil import disk_usage
+from struct import Struct
+from typing import BinaryIO, NamedTuple
+
+from ...._util.checksums import crc32_holding_gil
+from ...._util.fs import disk_errors, sync_directory, write_atomically, write_durably
+from ....errors import StorageError
+from ....log import Log
+from ....runtime.logs import GuardedLogger
+from ...state.node_log import NodeLog
+from .outcomes import OutcomeHistory
+from .refusal import SNAPSHOT_DOUBT, Refusal
+from .states import RecordedStates, StateHash, entry_id_of
+
+_log = GuardedLogger(__name__)
+
+KEPT_LOG_BYTES = 1024**3
+"""The size up to which the log may grow without a snapshot, so that the previous code can repair the state."""
+_SEGMENT_BYTES = 1024**2
+"""The unit in which frames are dropped once a snapshot covers them."""
+_HEADER = Struct(">BQQII")
+"""The first four fields of a ``_Frame`` and the size of its sums. The sums and a CRC of both follow."""
+_REPORT = 0
+"""In place of a scheme, this marks the frame that holds the range of a changed replay."""
+_MOVED = (
+    "with sessions, its log replays under other rules. If it ran without them before, start it that way with Raft.open "
+    "again, call raft.read_index().result() and raft.snapshot().result(), and then repeat the move"
+)
+
+
+class _Frame(NamedTuple):
+    scheme: int
+    first: int
+    last: int
+    entry_id: int  # of the entry at ``last``
+    sums: bytes
+    end: int  # the offset of the next frame
+
+
+class RecordFile:
+    """The file of frames in a data directory, and that of digests. The methods raise OSError or StorageError."""
+
+    def __init__(self, directory: str | Path) -> None:
+        self._path = Path(directory, "outcomes").absolute()
+        self._digests_path = self._path.with_name("pyraft.digests")
+        self._file: BinaryIO | None = None
+
+    def read(self) -> bytes:
+        return self._path.read_bytes() if self._path.exists() else b""
+
+    def append(self, data: bytes) -> None:
+        if self._file is None:
+            self._path.touch(0o600)
+            self._file = self._path.open("ab", buffering=0)
+        while data:
+            data = data[self._file.write(data) :]
+
+    def replace(self, data: bytes) -> None:
+        """Replace the contents atomically and durably."""
+        self.close()
+        write_durably(self._path, data)
+
+    def read_digests(self) -> bytes:
+        return self._digests_path.read_bytes() if self._digests_path.exists() else b""
+
+    def replace_digests(self, data: bytes, is_synced: bool) -> None:
+        (write_durably if is_synced else write_atomically)(self._digests_path, data)
+
+    def delete(self) -> None:
+        """Delete both files durably."""
+        self._digests_path.unlink(missing_ok=True)
+        self._path.unlink(missing_ok=True)
+        sync_directory(self._path.parent)
+
+    def free_bytes(self) -> int:
+        """Return the free space in the directory, or 0 if it is unknown."""
+        try:
+            return disk_usage(self._path.parent).free
+        except OSError:
+            return 0
+
+    def close(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+
+class ReplayCheck:
+    """The record of one server's outcomes. The FSM thread writes, and any thread may read.
+
+    Attributes:
+        changed: The first and the last entry that a replay has applied with another outcome, or None.
+        has_other_state: Whether this replay has reached another state than the original run. If no outcome
+            differs, ``changed`` has the index at which the states were compared.
+        is_judged: Whether a verification has had its chance to judge that other state. Any thread may set it.
+        states: The recorded hashes of the state.
+        end: The index up to which the replay is compared.
+        compared: The last index that has been compared so far, or 0.
+    """
+
+    def __init__(
+        self,
+        server_id: str,
+        log: NodeLog,
+        history: OutcomeHistory,
+        states: RecordedStates,
+        refusal: Refusal,
+        file: RecordFile | None = None,
+        *,
+        is_on_disk: bool = False,
+        is_read_only: bool = False,
+    ) -> None:
+        """Load the record for a replay that starts with the empty ``history``. Without a file, do nothing."""
+        self.changed: tuple[int, int] | None = None
+        self.has_other_state = self.is_judged = False
+        self.states = states
+        self.end = self._end_id = self.compared = 0
+        self._refusal = refusal
+        self._state_compared_at, self._is_state_equal = 0, True  # of the latest comparison in this replay
+        self._server_id = server_id
+        self._log = log
+        self._file = file
+        self._is_on_disk = is_on_disk
+        self._is_writing = file is not None and not is_read_only
+        self._recorded = history.start
+        self._latest: Log | None = None
+        self._found: tuple[int, int] | None = None  # the differences of this replay so far
+        self._is_rechecked = False  # whether this replay has compared the first entry of ``changed``
+        self._segments: deque[tuple[int, int]] = deque()  # the last index and the size of each full segment
+        self._size = 0  # of the frames after those
+        self._data = b""  # the frames of earlier runs, until they have been compared
+        try:
+            self._load(b"" if file is None else file.read(), history)
+        except (OSError, StorageError) as error:
+            self._stop_writing(error)
+        self._frames = (f for f in _decode(self._data) if f.last > history.start)
+        self._next = next(self._frames, None)
+        if self.changed is not None and self.changed[0] <= history.start:  # Otherwise this replay decides.
+            refusal.set_replay(states.refusal)
+        if self._next is None:  # Otherwise a replay long after the move would count as its first.
+            states.end_move()
+
+    def _load(self, data: bytes, history: OutcomeHistory) -> None:
+        start = 0
+        for frame in _decode(data):
+            if frame.scheme == _REPORT:
+                self.changed, start = (frame.first, frame.last), frame.end
+            elif frame.scheme == history.scheme and frame.last <= self._log.last.index:
+                self.end, self._end_id, self._size = frame.last, frame.entry_id, frame.end - start
+            else:
+                break
+        self._data = data[start : start + self._size]
+        if self.changed is None and self._size < len(data):
+            _log.info("the outcomes after entry %d cannot be compared [id=%s]", self.end, self._server_id)
+            self._save(self._data)
+
+    def committed_index(self) -> int:
+        """Return the index up to which the record proves that the log is committed, or 0."""
+        is_proven = self._next is not None and entry_id_of(self._log.stored(self.end)) == self._end_id
+        return self.end if is_proven else 0
+
+    def forbids_snapshot(self, index: int) -> bool:
+        """Return whether a snapshot at ``index`` might keep the previous code from repairing the state."""
+        if index < self.end:
+            return True
+        if not self.is_repairable() and (self._is_on_disk or self._refusal.verdict is None):
+            return False
+        limit = KEPT_LOG_BYTES if self._file is None else min(KEPT_LOG_BYTES, self._file.free_bytes())
+        return self._log.sizes.bytes_after(self._log.snapshot.index) < limit
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the replay has changed, and no hash after the change has shown that the state is the same."""
+        changed = self.changed
+        return changed is not None and not (self._is_state_equal and self._state_compared_at >= changed[1])
+
+    @property
+    def awaits_verdict(self) -> bool:
+        """Whether reads must wait, because only the other members can tell a wrong state from a changed digest."""
+        return self.has_other_state and not (self.is_judged or self._refusal.is_active)
+
+    def next_stop(self, applied: int) -> int:
+        """Return the next index at which the state may be compared, for an ``applied`` index below ``end``."""
+        hashes = self.states.verified, self.states.stopped
+        return min([self.end, *(each.at for each in hashes if each is not None and each.at > applied)])
+
+    def record_hash(self, hash: StateHash, is_confirmed: bool) -> None:
+        """Record a hash while the server runs. Commands wait for this thread, so the file is not synced."""
+        states = self.states
+        if self.changed is not None or hash.at <= self.end:
+            return
+        if is_confirmed:
+            states.save(hash, states.stopped, "", is_synced=False)
+        else:
+            states.save(states.verified, hash, "", is_synced=False)
+
+    def entry_to_hash(self, applied: int) -> Log | None:
+        """Return the entry at ``applied``, if the next start will replay it and may compare the state after it."""
+        last = self._latest
+        if last is None or self.changed or self._refusal.is_active or not self._is_writing:
+            return None
+        is_new = last.index == applied > max(self.end, self._log.snapshot.index)
+        return last if is_new and self.states.is_enabled else None
+
+    def record_stop(self, applied: int) -> None:
+        """Record a hash of the final state."""
+        states = self.states
+        if (last := self.entry_to_hash(applied)) and (current := states.hash_after(last)):
+            states.save(states.verified, current, "")
+
+    def is_repairable(self) -> bool:
+        """Return whether the replay has changed, and the newest snapshot precedes the change."""
+        changed = self.changed
+        return changed is not None and not self._is_on_disk and self._log.snapshot.index < changed[0]
+
+    def problems(self) -> tuple[str, ...]:
+        """Return the report of a changed replay, if there is one."""
+        if (changed := self.changed) is None:
+            return ()
+        if self._refusal.replay == _MOVED:  # The usual remedies would not help.
+            return (f"the replay has changed this member's state: {_MOVED}",)
+        first, last = changed
+        where = f"entry {first}" if first == last else f"entries from {first} to {last}"
+        repair = (
+            f"Restart with the previous code before the log reaches {KEPT_LOG_BYTES >> 20} MiB to repair it. If "
+            "no code has changed, a command is not deterministic, so correct it and restart"
+            if self.is_repairable()
+            else "The previous code can no longer repair it, because a later state was saved. If the other "
+            "members report nothing and have a quorum, replace this member's directory. A restore loses later "
+            "writes, so restore a backup only if no member has the right state"
+        )
+        what = f"of log {where} had other results or exceptions"
+        if self.has_other_state and self._found is None:
+            what = f"up to log {where} gave another digest"
+        return (
+            f"the replay {what} than the original run, so the state "
+            f"may contradict what clients were told. {repair}. To keep this state instead, use `pyraft verify "
+            "--accept-replay` or Raft.accept_replay(), and then compare the members with `pyraft verify`; see "
+            "docs/operations/repair-a-diverged-member.md",
+        )
+
+    def applied(self, history: OutcomeHistory, logs: Sequence[Log], last: Log) -> None:
+        """Compare or record the outcomes of the batch ``logs`` up to its entry ``last``."""
+        self._latest = last
+        while (frame := self._next) is not None and frame.last <= last.index:
+            if frame.entry_id != entry_id_of(logs[frame.last - logs[0].index]):
+                self.skip_to(logs[0].index - 1)  # The record belongs to another log.
+                continue
+            if self.changed and max(frame.first, history.start + 1) <= self.changed[0] <= frame.last:
+                self._is_rechecked = True
+            self._compare(history, frame, frame.last)
+            self._recorded, self._next = frame.last, next(self._frames, None)
+            if self._next is None:
+                self._compare_state(last)
+                self._conclude(is_repaired=self._is_rechecked)
+        if frame is not None:
+            self._compare_state(last)
+        # What changed code applies is not recorded, or the return to the previous code would be reported too.
+        if self._is_writing and frame is None and self.changed is None and last.index > self._recorded:
+            try:
+                self._append(_encode_outcomes(history, self._recorded, last), last.index)
+            except (OSError, StorageError) as error:
+                self._stop_writing(error)
+
+    def _compare(self, history: OutcomeHistory, frame: _Frame, last: int) -> None:
+        self.compared = last
+        if differing := history.differences(frame.first - 1, last, frame.sums):
+            self._found = (self._found or differing)[0], differing[-1]
+
+    def _compare_state(self, last: Log) -> None:
+        is_equal = self.states.matches(self.states.verified, last)
+        if is_equal is None and (self._found is not None or self.states.has_moved):
+            is_equal = self.states.matches(self.states.stopped, last)
+        if is_equal is not None:
+            self._state_compared_at, self._is_state_equal = last.index, is_equal
+
+    def compare_so_far(self, history: OutcomeHistory) -> int | None:
+        """Return the first index that has differed in a replay that ends early, possibly within a batch."""
+        frame = self._next
+        if frame is not None and frame.entry_id == entry_id_of(self._log.stored(frame.last)):
+            self._compare(history, frame, history.end)
+        return None if self._found is None else self._found[0]
+
+    @property
+    def has_differed(self) -> bool:
+        """Whether an outcome of this replay has differed from the record."""
+        return self._found is not None
+
+    def has_frame_for(self, index: int) -> bool:
+        """Return whether the record covers ``index``, which must be that of the next entry to apply."""
+        return self._next is not None and self._next.first <= index
+
+    def skip_to(self, index: int) -> None:
+        """End the comparison, and continue the record after ``index``, such as that of an installed snapshot."""
+        self._recorded, self._latest = index, None
+        if self._next is not None:
+            self._next, self._data = None, b""
+            self._save(b"")
+            self._conclude(is_repaired=False)
+        self.end = 0
+
+    def on_state_replaced(self, index: int) -> None:
+        """End the comparison and the refusal, because a snapshot at ``index`` has replaced the state."""
+        self.skip_to(index)
+        self._forget_state()
+        self._refusal.on_state_replaced(index)
+        self._state_compared_at = index
+
+    def _forget_state(self) -> None:
+        self.states.save(None, None, "")
+        self.states.end_move()
+        self.has_other_state, self._is_state_equal = False, True
+        self._refusal.set_replay("")
+
+    def accept(self, history: OutcomeHistory) -> None:
+        """End the report, and make this run the one that later replays are compared with.
+
+        Raises:
+            StorageError: If the record cannot be written. The report remains.
+        """
+        if self.changed is None or self._file is None:
+            return
+        last = self._latest
+        data = b"" if last is None else _encode_outcomes(history, history.extent().exact_from, last)
+        with disk_errors("failed to record that the replay is accepted"):
+            self._file.replace(data)
+        self._forget_state()
+        self.changed = self._next = None
+        self.end, self._recorded, self._size = 0, history.end, len(data)
+        _log.warning("the changed replay was accepted [id=%s]", self._server_id)
+
+    def _is_changed_by_move(self) -> bool:
+        """Return whether ``Sessions`` has given other rules to entries that name none, and so changed their effect.
+
+        A stop may have left no hash, and 0.12 leaves no sign of a move, so any two signs suffice.
+        """
+        states, found = self.states, self._found
+        if self.has_other_state and states.has_moved:
+            return True
+        if self._is_state_equal and self._state_compared_at >= (self.end if found is None else found[1]):
+            return False
+        return states.has_moved + (found is not None) + states.has_shared_context >= 2
+
+    def _conclude(self, is_repaired: bool) -> None:
+        states, at = self.states, self._state_compared_at
+        self.has_other_state = not self._is_state_equal
+        if self._is_changed_by_move():
+            self.changed = self._found or (self.end, self.end)
+            self._save(self._data)
+            self._refusal.set_replay(_MOVED)
+            states.save(states.verified, states.stopped, _MOVED)
+            _log.error("%s", self._refusal.describe())
+        elif self._found is not None or self.has_other_state:
+            self.changed = self._found or (at, at)
+            self._save(self._data)
+            if self.has_other_state and self._found is not None and self._found[0] <= at:
+                self._refusal.set_replay(
+                    f"its replay gave another outcome for entry {self._found[0]} than the original run, and another "
+                    f"state after entry {at}{'' if states.has_digest else SNAPSHOT_DOUBT}"
+                )
+            states.save(states.verified, states.stopped, self._refusal.replay)
+            _log.error("%s [id=%s]", *self.problems(), self._server_id)
+        elif is_repaired:
+            self.changed = None
+            self._save(self._data)
+            states.save(states.verified, states.stopped, "")
+            _log.warning(
+                "the replay matches the original run again. Commands after entry %d that the changed code "
+                "applied may now have other outcomes than their clients received [id=%s]",
+                self.end,
+                self._server_id,
+            )
+        if not self._refusal.replay:
+            states.end_move()
+        self._data = b""
+
+    def _append(self, frame: bytes, last: int) -> None:
+        assert self._file is not None
+        self._file.append(frame)
+        self._recorded = last
+        self._size += len(frame)
+        if self._size >= _SEGMENT_BYTES:
+            self._segments.append((last, self._size))
+            self._size = covered = 0
+            while self._segments and self._segments[0][0] <= self._log.snapshot.index:
+                covered += self._segments.popleft()[1]
+            if covered:
+                self._file.replace(self._file.read()[covered:])
+
+    def _save(self, frames: bytes) -> None:
+        self._size = len(frames)
+        try:
+            if self._file is not None and self._is_writing:
+                self._file.replace(
+                    (_encode(_REPORT, *self.changed, 0, b"") if self.changed else b"") + frames
+                )
+        except (OSError, StorageError) as error:
+            self._stop_writing(error)
+
+    def _stop_writing(self, error: Exception) -> None:
+        self._is_writing = False
+        _log.warning(
+            "failed to access the record of outcomes, so the next replay is not fully checked: %s [id=%s]",
+            error,
+            self._server_id,
+        )
+
+
+def _encode_outcomes(history: OutcomeHistory, after: int, last: Log) -> bytes:
+    return _encode(history.scheme, after + 1, last.index, entry_id_of(last), history.encode_sums(after))
+
+
+def _encode(scheme: int, first: int, last: int, entry_id: int, sums: bytes) -> bytes:
+    body = _HEADER.pack(scheme, first, last, entry_id, len(sums)) + sums
+    return body + crc32_holding_gil(body).to_bytes(4)
+
+
+def _decode(data: bytes) -> Iterator[_Frame]:
+    """Yield the frames before the first one that is incomplete or damaged. Their ranges ascend."""
+    start = previous = 0
+    while start + _HEADER.size < len(data):
+        scheme, first, last, entry_id, size = _HEADER.unpack_from(data, start)
+        end = start + _HEADER.size + size
+        if crc32_holding_gil(data[start:end]).to_bytes(4) != data[end : end + 4] or first <= previous:
+            return
+        start, previous = end + 4, 0 if scheme == _REPORT else last
+        yield _Frame(scheme, first, last, entry_id, bytes(data[end - size : end]), start)

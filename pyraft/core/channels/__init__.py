@@ -1,0 +1,1 @@
+"""Requests between members that do not enter the log."""

@@ -1,0 +1,70 @@
+"""The file through which ``pyraft init`` lets a waiting member found a cluster.
+
+The member creates the file while it waits, and the command locks it. The permission is the lock, so it ends with the
+command, and no image, copy or start script can leave it behind. While the file is locked, the member writes into it
+what it is waiting for. At last it writes the outcome, and removes the file.
+"""
+
+import os
+from contextlib import suppress
+
+from ..._util.advice import shell_word
+from ...runtime.process import IS_UNIX
+
+if IS_UNIX:
+    import fcntl
+
+WAITING_FILE = "pyraft.waiting"
+FOUNDED = "founded"
+"""The file's last content if the member has founded the cluster. Any other text is the reason why it has not."""
+CATCHING_UP = "the cluster already exists, and the member is catching up with it"
+JOINING = "a cluster has contacted the member, which is now joining it"
+"""The two reasons that mean that a cluster exists. The command compares them, so they must not change."""
+POLL_SECONDS = 0.25
+"""The interval at which the member tests the lock."""
+
+
+class FoundingPermit:
+    """The member's side of the file. Main thread only.
+
+    Attributes:
+        command: The shell command that grants the permission.
+        error: Why the member cannot tell whether that command is running, or None.
+    """
+
+    def __init__(self, directory: str) -> None:
+        directory = os.path.abspath(directory)
+        self.command = f"pyraft init {shell_word(directory)}"
+        self.error: OSError | None = None
+        self._path = os.path.join(directory, WAITING_FILE)
+        self._fd: int | None = None
+
+    def is_granted(self) -> bool:
+        """Return whether ``pyraft init`` is running. The first call announces that this member waits for it."""
+        self.error = None
+        try:
+            if self._fd is None or not os.fstat(self._fd).st_nlink:
+                # Never reuse a file: a command that began before this member started may have locked it.
+                self.withdraw()
+                self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self._fd, fcntl.LOCK_UN)
+        except BlockingIOError:
+            return True
+        except OSError as error:
+            self.error = error
+        return False
+
+    def report(self, text: str) -> None:
+        """Tell the command what this member is waiting for, or how its wait has ended."""
+        if self._fd is not None:
+            with suppress(OSError):  # The command then reports that the member has not responded.
+                os.ftruncate(self._fd, os.pwrite(self._fd, text.encode(errors="replace"), 0))
+
+    def withdraw(self) -> None:
+        """Remove the file, even if an earlier run has left it."""
+        with suppress(OSError):
+            os.unlink(self._path)
+        fd, self._fd = self._fd, None
+        if fd is not None:
+            os.close(fd)

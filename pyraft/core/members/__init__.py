@@ -1,0 +1,1 @@
+"""Replacing the voters, leader priority, and what each member's code supports."""

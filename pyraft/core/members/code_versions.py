@@ -1,0 +1,125 @@
+"""Ask every member for the ``code_version`` of its state machine. See docs/design/releases.md."""
+
+from functools import partial
+from math import inf
+
+from ...configuration import Server
+from ...errors import ReadTimeoutError, UnsupportedProtocolError, WrongStateError
+from ...futures import RaftFuture
+from ...status import RaftState
+from ..channels.channel import Channel
+from ..context import NodeContext
+from ..reads.reader import ReadIndexThread
+
+_RETRY_DELAY = 0.1
+
+
+class CodeVersions:
+    """Both sides of the request. Thread-safe."""
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+        self._own = node.fsm.capabilities.code_version or 1
+        self.channel = Channel(node, "version", lambda _: {"code_version": self._own})
+
+    def find_lowest(self, reader: ReadIndexThread, deadline: float | None) -> RaftFuture[int]:
+        """Return the future of ``Raft.common_version``. Never blocks."""
+        survey = _Survey(self._node, self.channel, reader, self._own, inf if deadline is None else deadline)
+        if self._node.transport.carries_questions:
+            reader.watch(survey.future, deadline, survey.timeout_error)
+            survey.start_round()
+        else:
+            survey.future.try_set_exception(
+                UnsupportedProtocolError(
+                    f"{type(self._node.transport).__name__} cannot ask the members for their versions. If its call() "
+                    "can send an AskRequest, set carries_questions = True"
+                )
+            )
+        return survey.future
+
+
+class _Survey:
+    """One call. Each round asks the members that have not responded, and then confirms the configuration.
+
+    In that order, the error can name the silent members even if the cluster has no quorum without them. Each step
+    is a callback of the previous one.
+    """
+
+    def __init__(
+        self, node: NodeContext, channel: Channel, reader: ReadIndexThread, own: int, deadline: float
+    ) -> None:
+        self.future: RaftFuture[int] = RaftFuture(node.runtime)
+        self._node = node
+        self._channel = channel
+        self._reader = reader
+        self._own = own
+        self._deadline = deadline
+        self._call_seconds = 2 * node.config.election_timeout
+        self._calls_end_at = inf
+        self._members: tuple[Server, ...] = ()
+        self._versions: dict[Server, int] = {}
+        self._errors: dict[Server, Exception] = {}
+
+    def timeout_error(self) -> ReadTimeoutError:
+        silent = [f"{each.id} ({self._errors.get(each, 'no response')})" for each in self._silent_members()]
+        cause = (
+            f"the version is unknown for {', '.join(silent)}. Start or remove each such member, and try again"
+            if silent
+            else "read_index() did not confirm the members. Check that there is a leader, and that this server "
+            "has caught up"
+        )
+        return ReadTimeoutError(f"common_version() timed out on {self._node.id}: {cause}")
+
+    def start_round(self, _: object = None) -> None:
+        if self.future.done() or self._node.state.role is RaftState.SHUTDOWN:  # The reader fails the future.
+            return
+        if (members := self._current_members()) != self._members:
+            self._members = members
+            self._versions = {each: self._own for each in members if each.id == self._node.id}
+        now = self._node.runtime.now()
+        if now >= self._calls_end_at:  # A dead connection needs another call, and a slow link a longer one.
+            self._call_seconds *= 2
+        seconds = min(self._call_seconds, self._deadline - now)
+        self._calls_end_at = now + seconds
+        calls = []
+        for member in self._silent_members():
+            calls.append(call := self._channel.send(member, {}, seconds))
+            call.add_done_callback(partial(self._record, member, call))
+        self._after_calls(calls)
+
+    def _current_members(self) -> tuple[Server, ...]:
+        known = self._node.state.configurations  # An uncommitted removal can still be undone.
+        return tuple(dict.fromkeys([*known.committed.servers, *known.latest.servers]))
+
+    def _silent_members(self) -> list[Server]:
+        return [each for each in self._members if each not in self._versions]
+
+    def _record(self, member: Server, call: RaftFuture[bytes], _: object) -> None:
+        try:
+            self._versions[member] = int(self._channel.result(call)["code_version"])
+        except UnsupportedProtocolError:
+            self._versions[member] = 1
+        except Exception as error:
+            self._errors[member] = error
+
+    def _after_calls(self, calls: list[RaftFuture[bytes]], _: object = None) -> None:
+        step: RaftFuture[int] = RaftFuture(self._node.runtime)
+        if pending := [call for call in calls if not call.done()]:
+            pending[0].add_done_callback(partial(self._after_calls, pending))
+        elif self._silent_members():
+            step.add_done_callback(self.start_round)
+            self._reader.watch(step, self._node.runtime.now() + _RETRY_DELAY, TimeoutError)
+        else:
+            step.add_done_callback(lambda _: self._on_confirmed(step.exception()))
+            self._reader.submit(step, self._deadline)
+
+    def _on_confirmed(self, error: BaseException | None) -> None:
+        """Finish or start again. After a timeout or a shutdown, the reader fails the future."""
+        if isinstance(error, UnsupportedProtocolError):  # A Go server leads, so no other member can be lower.
+            self._node.notifier.resolve(self.future, 1)
+        elif isinstance(error, WrongStateError):
+            self._node.notifier.fail([self.future], self._node.fsm.refusal.error)
+        elif error is None and self._current_members() != self._members:
+            self.start_round()
+        elif error is None:
+            self._node.notifier.resolve(self.future, min(self._versions.values()))

@@ -1,0 +1,1 @@
+"""The threads that watch a server's files, progress and timers."""

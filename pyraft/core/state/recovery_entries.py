@@ -1,0 +1,79 @@
+"""The entries with which a recovery puts the new configuration into a log.
+
+These functions only read the log. docs/design/snapshots-and-restore.md explains the terms, under "Recovery".
+"""
+
+from zlib import crc32
+
+from ...configuration import Configuration, decode_configuration, encode_configuration
+from ...log import Log, LogType
+from ...snapshots.base import SnapshotMeta
+from ..rules.election import MAX_TERM, LogPosition
+from ..rules.gap import ELECTION_TERM_GAP, RECOVERY_TERM_GAP
+from ..rules.log_checksum import ORIGIN_INDEX, unique_noop_data
+from .node_log import NodeLog
+
+
+def skip_terms(term: int, salt: bytes) -> int:
+    """Return a term far above ``term``, which another ``salt`` is unlikely to give."""
+    return min(term + RECOVERY_TERM_GAP + crc32(salt) % RECOVERY_TERM_GAP, MAX_TERM)
+
+
+def election_term(term: int) -> int:
+    """Return a term above the entries that the recoveries of the other voters append.
+
+    If the next leader's term were below such an entry, that voter's log would later win an election, and replace
+    the committed entries (§5.4.1).
+    """
+    return min(term + ELECTION_TERM_GAP, MAX_TERM)
+
+
+def leader_entries(last: int, term: int, members: Configuration, now: int) -> list[Log]:
+    """Return the entries that a leader of ``term`` would append: a unique no-op, then the configuration."""
+    return [
+        Log(last + 1, term, LogType.NOOP, unique_noop_data(now), appended_at=now),
+        Log(last + 2, term, LogType.CONFIGURATION, encode_configuration(members), appended_at=now),
+    ]
+
+
+def entries_for_election(end: LogPosition, server_id: str, members: Configuration, now: int) -> list[Log]:
+    """Return the entries that follow ``end`` on one of several voters, so that their logs keep their order."""
+    if end.index < ORIGIN_INDEX:
+        # The next entry identifies the cluster, so it must be unique. Without the gap, this log ranks lowest.
+        return leader_entries(
+            end.index, skip_terms(end.term + 1, server_id.encode()) - RECOVERY_TERM_GAP, members, now
+        )
+    # Voters can share this term, so a no-op before the entry would break the Log Matching property (§5.3).
+    data = encode_configuration(members)
+    return [Log(end.index + 1, skip_terms(end.term, data), LogType.CONFIGURATION, data, appended_at=now)]
+
+
+def is_recovered(log: NodeLog, base: SnapshotMeta | None, end: LogPosition, members: Configuration) -> bool:
+    """Return whether the log up to ``end`` shows that a recovered cluster has already run with ``members``."""
+    if end.term <= ELECTION_TERM_GAP:
+        return False
+    for index in range(end.index, log.snapshot.index, -1):
+        if (entry := log.stored(index)).type is LogType.CONFIGURATION:
+            return set(decode_configuration(entry.data).servers) == set(members.servers)
+    return base is not None and set(base.configuration.servers) == set(members.servers)
+
+
+def end_before_recovery(log: NodeLog) -> LogPosition:
+    """Return the end of the log without the entries of earlier recoveries that no leader has continued."""
+    end, committed = log.last, max(1, log.snapshot.index, log.stored_commit_index())
+    while end.index > committed and (last := log.stored(end.index)).type is LogType.CONFIGURATION:
+        index = end.index - 1
+        if index > committed and _are_from_one_recovery(log.stored(index), last):
+            index -= 1
+        # A leader's membership change follows an entry of its own term, whereas a recovery skips terms.
+        term = log.term_at(index)
+        if term is None or last.term - term < (RECOVERY_TERM_GAP if index >= ORIGIN_INDEX else 1):
+            break
+        end = LogPosition(term, index)
+    return end
+
+
+def _are_from_one_recovery(first: Log, second: Log) -> bool:
+    """Return whether the two are ``leader_entries``. A real leader appends them at different times."""
+    expected = second.term, LogType.NOOP, unique_noop_data(second.appended_at)
+    return (first.term, first.type, first.data) == expected
