@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.support.parts import CONSISTENCY, ESSENTIAL, LONGEST, QUICK
+from tests.support.parts import CONSISTENCY, LONGEST, QUICK_TIERS
 from tests.support.project import PROJECT
 
 SAMPLE = """
@@ -23,7 +23,7 @@ def test_long(): ...
 """
 
 
-@pytest.mark.parametrize("entry", QUICK + ESSENTIAL + CONSISTENCY + LONGEST)
+@pytest.mark.parametrize("entry", QUICK_TIERS + CONSISTENCY + LONGEST)
 def test_each_entry_exists(entry):
     path, _, name = entry.partition("::")
     assert (PROJECT / path).exists()
@@ -55,20 +55,28 @@ def test_the_slow_part_leaves_out_exactly_what_make_check_runs(tmp_path):
 
     assert checked | slow == collected(tmp_path)
     assert not checked & slow
-    assert not [entry for entry in CONSISTENCY if entry.startswith(QUICK)]
+    assert not [entry for entry in CONSISTENCY if entry.startswith(QUICK_TIERS)]
 
 
 def test_the_parts_divide_the_tests(tmp_path):
-    file, essential = ESSENTIAL[0].split("::")
-    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers = slow\n")
-    for path in file, "tests/unit/deep/test_a.py", "tests/other/test_b.py":
-        (tmp_path / path).parent.mkdir(parents=True)
-        (tmp_path / path).write_text(
-            f"import pytest\ndef test_plain(): ...\n@pytest.mark.slow\ndef {essential}(): ...\n"
-        )
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers =\n slow\n quick\n")
+    tests = "def test_plain(): ...\n@pytest.mark.slow\ndef test_long(): ...\n"
+    marked = "@pytest.mark.quick\ndef test_marked(): ...\n"
+    for path, text in {
+        "unit/deep/test_a.py": tests,
+        "other/test_b.py": tests,
+        "other/test_c.py": f"pytestmark = pytest.mark.quick\n{tests}",
+        "other/test_d.py": f"pytestmark = pytest.mark.slow\n{tests}{marked}",
+    }.items():
+        (tmp_path / "tests" / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "tests" / path).write_text(f"import pytest\n{text}")
 
     collect = partial(collected, tmp_path)
-    quick = {ESSENTIAL[0], "tests/unit/deep/test_a.py::test_plain"}
+    quick = {
+        "tests/unit/deep/test_a.py::test_plain",
+        "tests/other/test_c.py::test_plain",
+        "tests/other/test_d.py::test_marked",
+    }
     assert collect("--part=quick") == quick
     assert collect("--part=slow") == collect() - quick
-    assert len(collect("--part=quick", "tests/other")) == 2
+    assert len(collect("--part=quick", "tests/other/test_b.py")) == 2

@@ -11,6 +11,8 @@ from pyraft.testing import check_release
 from tests.released.recorded_applications import APPLICATIONS
 from tests.support.recordings import refusal
 
+pytestmark = pytest.mark.quick
+
 RECORDINGS = Path(__file__).parent / "data" / "recordings"
 
 

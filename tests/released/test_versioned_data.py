@@ -10,6 +10,8 @@ from tests.released.make_versioned_data import KINDS, Budget, member
 from tests.support.clusters import eventually
 from tests.support.offline_commands import pyraft
 
+pytestmark = pytest.mark.quick
+
 
 class OtherResult(Budget):
     limit = 50

@@ -6,6 +6,8 @@ import pytest
 
 from pyraft.cli.main import main, make_parser
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("columns", [60, 120])
 def test_help_has_each_command_once_in_a_group_and_fits_the_terminal(monkeypatch, capsys, columns):

@@ -276,6 +276,7 @@ def test_recovery_rejects_a_foreign_state_and_a_plain_state_machine(originals, f
     assert pyraft(capsys, "log", folder).out == before[0]
 
 
+@pytest.mark.quick
 def test_check_of_the_code_does_not_copy_the_lost_and_found_of_a_volume(tmp_path, capsys):
     fill(tmp_path)
     (tmp_path / "state" / "lost+found").mkdir()

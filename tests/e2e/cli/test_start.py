@@ -5,6 +5,8 @@ import pytest
 from tests.support.http_clusters import running, send_http
 from tests.support.project import run_python
 
+pytestmark = pytest.mark.quick
+
 NEVER = {
     *("asyncio", "logging", "shutil", "ssl", "tempfile", "traceback"),
     *("pyraft.client.client", "pyraft.fsm", "pyraft.store.domain", "pyraft.transport"),

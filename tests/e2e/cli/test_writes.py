@@ -10,6 +10,8 @@ from pyraft.store import extensions
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

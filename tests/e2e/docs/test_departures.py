@@ -3,6 +3,10 @@
 import re
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.quick
+
 TESTS = Path(__file__).parents[2]
 PAGE = (TESTS.parent / "docs" / "design" / "departures.md").read_text(encoding="utf-8")
 ROWS = [

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.project import PROJECT
 
+pytestmark = pytest.mark.quick
+
 CHANGED = "changed outside a command"
 MISTAKES = {
     "get": ("seats.py", "self.seats.get(", "self.seats.setdefault(", CHANGED),

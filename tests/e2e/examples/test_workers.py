@@ -36,6 +36,8 @@ from tests.support.workers import (
     fill_in,
 )
 
+pytestmark = pytest.mark.quick
+
 VIEW, QUERY, RUN_ALONE = blocks(PAGE, "python")
 SECOND_RELEASE_TESTS = """
 from cluster import submit

@@ -16,6 +16,8 @@ from pyraft.store.extensions import read_extension
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.sessions import Ledger
 
+pytestmark = pytest.mark.quick
+
 
 class Batches(Ledger):
     """Counts the commands that ran, by the acknowledgment that they carried."""

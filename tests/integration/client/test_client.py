@@ -31,6 +31,8 @@ from tests.support.clusters import EXPIRING_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.quick
+
 ODD_KEYS = [
     "a/b//c",
     "'quotes' \"",

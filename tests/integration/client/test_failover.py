@@ -17,6 +17,8 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.scripted_http import Mock, commands_sent, opened
 
+pytestmark = pytest.mark.quick
+
 EVENT = {
     "whole": True,
     "more": False,

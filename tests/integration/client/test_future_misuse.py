@@ -9,6 +9,8 @@ from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def names(tmp_path_factory):

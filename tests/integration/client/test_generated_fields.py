@@ -14,6 +14,8 @@ from pyraft.store.versions import COMPARED_IDS, raise_version
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_addresses
 
+pytestmark = pytest.mark.quick
+
 pydantic = pytest.importorskip("pydantic")
 Field = pydantic.Field
 

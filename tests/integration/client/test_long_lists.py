@@ -21,6 +21,8 @@ from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import Proxy
 
+pytestmark = pytest.mark.quick
+
 COUNT = 1100
 NAMES = [f"{number:04}" for number in range(COUNT)]
 KEYS = [f"key/{name}" for name in NAMES]

@@ -10,6 +10,8 @@ from pyraft.logstore import LMDBStore
 from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
 
+pytestmark = pytest.mark.quick
+
 OPENERS = {
     "Raft.open": lambda path: Raft.open(path, id="n1", fsm=Store(), address="127.0.0.1:0"),
     "Server": lambda path: Server(path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0"),

@@ -12,6 +12,8 @@ from pyraft.core.state import loop_bursts
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, config
 from tests.support.threads import in_loop, in_thread
 
+pytestmark = pytest.mark.quick
+
 ENDLESS = 10 * WAIT_TIMEOUT
 
 

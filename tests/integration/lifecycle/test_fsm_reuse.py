@@ -7,6 +7,8 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
 from tests.support.state_machines import Counter
 
+pytestmark = pytest.mark.quick
+
 
 class Stateless(FSM):
     def apply(self, log):

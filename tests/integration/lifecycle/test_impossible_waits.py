@@ -14,6 +14,8 @@ from tests.support.clusters import WAIT_TIMEOUT, GatedRecorder, Recorder, eventu
 from tests.support.ports import free_addresses
 from tests.support.project import environment
 
+pytestmark = pytest.mark.quick
+
 # A class of the main module would keep that module's variables alive through the server's threads.
 CRASH = """
 import os, sys

@@ -22,6 +22,8 @@ from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
 from tests.support.tokens import OTHER_SECRET, SECRET
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(autouse=True)
 def real_network(monkeypatch):

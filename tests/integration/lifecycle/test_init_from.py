@@ -17,6 +17,8 @@ from tests.support.prices import SqlCents, SqlEuros, call
 from tests.support.serve_processes import pyraft
 from tests.support.sums import Sums
 
+pytestmark = pytest.mark.quick
+
 GAP = 10**15
 IDS = "n1", "n2", "n3"
 

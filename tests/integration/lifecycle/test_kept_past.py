@@ -13,6 +13,8 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.class_shapes import define, steps, used
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 
+pytestmark = pytest.mark.quick
+
 UNSTORABLE = {
     "init": {"step": "self.rows[n] = [Till(1j if n else 0)]", "init": "self.rows = {}"},
     "body": {"step": "self.rows[n] = [Till(1j if n else 0)]", "body": "rows = {}"},

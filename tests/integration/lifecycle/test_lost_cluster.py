@@ -34,6 +34,8 @@ from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses
 from tests.support.serve_processes import pyraft
 
+pytestmark = pytest.mark.quick
+
 GAP = 10**9
 CLOSED = Config(allow_new_cluster=False)
 

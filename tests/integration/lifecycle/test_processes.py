@@ -26,7 +26,7 @@ def follower(cluster):
     return next(id for id, server in cluster.running.items() if server is not leader)
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 @pytest.mark.timeout(300)
 def test_multiprocess_cluster_lifecycle_under_writes_loses_nothing(tmp_path):
     with Processes(tmp_path, **SETTINGS) as cluster, Writer(cluster) as writer:

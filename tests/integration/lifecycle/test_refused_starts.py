@@ -12,6 +12,8 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.serve_processes import pyraft
 
+pytestmark = pytest.mark.quick
+
 
 class Rows(SqliteFSM):
     schema = "CREATE TABLE rows (id INTEGER PRIMARY KEY)"

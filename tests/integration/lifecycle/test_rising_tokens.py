@@ -19,6 +19,8 @@ from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses
 from tests.support.state_machines import Counter
 
+pytestmark = pytest.mark.quick
+
 NOW = 1_800_000_000_000_000  # microseconds
 LARGE = 10**15
 ADD = commands.add("orders")

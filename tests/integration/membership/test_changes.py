@@ -21,6 +21,8 @@ from tests.support.clusters import (
     shorten_timers,
 )
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def cluster():

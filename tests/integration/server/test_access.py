@@ -26,6 +26,8 @@ from tests.support.rpcs import VOTE, Answering, append
 from tests.support.sessions import Ledger
 from tests.support.tokens import OTHER_SECRET, RIGHTS, SECRET
 
+pytestmark = pytest.mark.quick
+
 REMOTE = "192.0.2.1"  # Reserved for documentation. No test here binds or dials it.
 TLS = Tls.from_secret(SECRET)
 CERTIFICATES = AccessList([("app", "write", "certificate")])

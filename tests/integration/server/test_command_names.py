@@ -13,6 +13,8 @@ from pyraft.testing import check_fsm
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
 from tests.support.ports import free_addresses
 
+pytestmark = pytest.mark.quick
+
 
 class InMemory(Replicated):
     def __init__(self):

@@ -19,6 +19,8 @@ from tests.support.correct.steps import Operator
 from tests.support.project import PROJECT
 from tests.support.releases import PREVIOUS, code_of
 
+pytestmark = pytest.mark.quick
+
 
 def seeds(*default):
     chosen = os.environ.get("APPLICATION_SEEDS")

@@ -2,8 +2,12 @@
 
 import socket
 
+import pytest
+
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
+
+pytestmark = pytest.mark.quick
 
 
 def status_of(server, path, *hosts):

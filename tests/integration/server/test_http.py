@@ -19,6 +19,8 @@ from pyraft.server.http.serving import http_server
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import any_follower, running, send_http
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory, http_path):

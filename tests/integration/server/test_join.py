@@ -54,6 +54,7 @@ def test_server_joins_and_rejoins_with_and_without_its_disk(tmp_path, port):
                     assert send_http(first, "DELETE", "/v1/members/n2").status == 204
 
 
+@pytest.mark.quick
 def test_join_ends_if_only_its_response_is_lost(tmp_path, monkeypatch):
     def lose_response(raft, target, id, address):
         requests.append(first.raft.add_voter(id, address).result(WAIT_TIMEOUT))
@@ -65,6 +66,7 @@ def test_join_ends_if_only_its_response_is_lost(tmp_path, monkeypatch):
         assert second._joining.join(WAIT_TIMEOUT) and len(requests) == 1
 
 
+@pytest.mark.quick
 def test_interrupted_rebuild_does_not_take_an_old_configuration_for_its_success(tmp_path, monkeypatch):
     build, requests = RequestBuilder.build, []
 

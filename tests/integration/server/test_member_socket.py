@@ -29,6 +29,8 @@ from tests.support.serve_processes import pyraft, run_cli
 from tests.support.sums import Sums
 from tests.support.tokens import line
 
+pytestmark = pytest.mark.quick
+
 IDS = "n1", "n2", "n3"
 
 

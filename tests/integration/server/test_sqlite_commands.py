@@ -35,6 +35,8 @@ from pyraft.testing.conformance.common import captured_bytes
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
 from tests.support.ports import free_addresses
 
+pytestmark = pytest.mark.quick
+
 
 @dataclass
 class Receipt:

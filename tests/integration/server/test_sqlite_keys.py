@@ -13,6 +13,8 @@ from pyraft.store import SqliteFSM
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.serve_processes import pyraft
 
+pytestmark = pytest.mark.quick
+
 A, B, C, D = (UUID(int=number) for number in range(4))
 
 

@@ -12,6 +12,8 @@ from pyraft.store import SqliteFSM, encode_call, extensions, tracebacks
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 
+pytestmark = pytest.mark.quick
+
 LOGGER = "pyraft.store.tracebacks"
 SOLD_OUT = ValueError("sold out")
 

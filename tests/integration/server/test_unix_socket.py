@@ -15,6 +15,8 @@ from pyraft.server import AccessList, Server
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.ports import free_addresses
 
+pytestmark = pytest.mark.quick
+
 
 def open_server(directory, clients, **options):
     (address,) = free_addresses(1)

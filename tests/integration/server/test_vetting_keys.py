@@ -11,6 +11,8 @@ from pyraft.testing.faults.restore import restore
 from tests.support.gateways import followers, scenario
 from tests.support.sessions_on_disk import persisted
 
+pytestmark = pytest.mark.quick
+
 
 class Shop(Replicated):
     def __init__(self):

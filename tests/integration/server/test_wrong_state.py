@@ -15,6 +15,8 @@ from tests.support.http_clusters import any_follower, running, send_http
 from tests.support.offline_commands import pyraft
 from tests.support.ports import free_addresses
 
+pytestmark = pytest.mark.quick
+
 
 def is_refusing(raft):
     return RaftInternals(raft).refusal.is_active

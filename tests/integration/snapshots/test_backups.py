@@ -98,6 +98,7 @@ def buffered_gzip_stream(data):
     return io.BufferedReader(gzip_stream(data))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("source", [Pipe, io.BytesIO])
 def test_compressed_database_is_recognized(alone, source):
     stream = gzip_stream(b"SQLite format 3\0" + bytes(200), source)
@@ -106,6 +107,7 @@ def test_compressed_database_is_recognized(alone, source):
     assert "cannot import an SQLite database" in str(error)
 
 
+@pytest.mark.quick
 def test_seekable_file_is_inspected_before_the_restore_begins(alone, monkeypatch):
     raft, file = alone.leader().raft, io.BytesIO()
     raft.backup(file).result(WAIT_TIMEOUT)
@@ -117,6 +119,7 @@ def test_seekable_file_is_inspected_before_the_restore_begins(alone, monkeypatch
     assert "cannot import" in str(raft.restore(io.BytesIO(b"SQLite format 3\0")).exception(WAIT_TIMEOUT))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("make", [io.BytesIO, Pipe, ClaimsToSeek, gzip_stream, buffered_gzip_stream])
 def test_corrupt_backup_is_rejected_before_anything_changes(alone, make):
     leader, file = alone.leader(), io.BytesIO()

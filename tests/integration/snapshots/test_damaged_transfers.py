@@ -14,6 +14,8 @@ from pyraft.snapshots import FileSnapshotStore, SnapshotMeta
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
 from tests.support.rpcs import snapshot
 
+pytestmark = pytest.mark.quick
+
 DATA = bytes(range(256)) * 4000
 META = SnapshotMeta("id", 1, 1, Configuration(), 0, len(DATA))
 

@@ -22,6 +22,8 @@ from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder
 from tests.support.recovery_scripts import either_state
 from tests.support.releases import code_of
 
+pytestmark = pytest.mark.quick
+
 
 def start(directory, fsm):
     """Open a single-server cluster."""

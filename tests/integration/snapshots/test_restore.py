@@ -441,6 +441,7 @@ def test_shutdown_during_fsm_restore_keeps_old_state(tmp_path):
         assert fsm.applied == [b"old", b"new"]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("slow_call", [1, 2, 0], ids=["before the load", "after the load", "after the end"])
 def test_shutdown_during_a_restore_releases_each_capture_once(tmp_path, slow_call):
     captures, capturing, go_on = [], threading.Event(), threading.Event()
@@ -476,6 +477,7 @@ def test_shutdown_during_a_restore_releases_each_capture_once(tmp_path, slow_cal
     assert len(captures) > slow_call and {capture.releases for capture in captures} == {1}
 
 
+@pytest.mark.quick
 def test_rollback_repeats_the_configuration(tmp_path):
     class Router(Recorder, ConfigurationStore):
         members = None
@@ -522,6 +524,7 @@ def test_restored_snapshot_is_flushed_on_snapshot_thread(alone):
     assert leader.snapshots.flushed_on.endswith("-snap")
 
 
+@pytest.mark.quick
 def test_abandoned_blocked_reader_does_not_hang_later_calls(alone, stuck):
     alone.write(1)
     raft = alone.leader().raft

@@ -34,6 +34,8 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 from tests.support.state_machines import EmptySnapshot, RaisingSnapshotFSM
 
+pytestmark = pytest.mark.quick
+
 SMALL = {"snapshot_threshold": 20, "snapshot_interval": 0.02, "trailing_logs": 5}
 
 

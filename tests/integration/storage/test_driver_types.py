@@ -13,6 +13,8 @@ from pyraft.testing.conformance.fields import differences, field_types, samples
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
 
+pytestmark = pytest.mark.quick
+
 
 def view(data):
     return memoryview(data).cast("c")  # as psycopg2 does

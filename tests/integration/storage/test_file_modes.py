@@ -12,6 +12,8 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.sessions import Ledger
 
+pytestmark = pytest.mark.quick
+
 SECRET = b"the secret"
 
 

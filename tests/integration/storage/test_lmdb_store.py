@@ -130,6 +130,7 @@ while True:
     store.close()
 
 
+@pytest.mark.quick
 def test_commit_syncs_data_and_meta_page(path):
     store = LMDBStore(path)
     flags = store._environment.env.flags()
@@ -167,6 +168,7 @@ def test_bit_flip_in_entry_is_detected(filled):
     store.close()
 
 
+@pytest.mark.quick
 def test_bit_flip_in_vote_is_detected(filled):
     flip_a_bit(filled / "data.mdb", b"candidate-s2")
 
@@ -385,6 +387,7 @@ def test_corrupt_meta_page_is_rejected(filled, page):
         LMDBStore(filled)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("has_journal", [True, False])
 def test_nonempty_store_without_identity_file_is_rejected(filled, has_journal):
     if not has_journal:
@@ -540,6 +543,7 @@ def test_second_open_in_same_process_is_rejected(path):
     LMDBStore(path).close()
 
 
+@pytest.mark.quick
 def test_holder_with_the_same_process_id_in_another_container_is_not_this_process(path, tmp_path):
     LMDBStore(path).close()
     with closing(LMDBStore(tmp_path / "other")), open(path / directory.LOCK, "w") as held:
@@ -580,6 +584,7 @@ def test_rejected_open_releases_lock(filled):
     assert out == "500\n"
 
 
+@pytest.mark.quick
 def test_forked_child_cannot_use_store(path):
     out = run(
         """
@@ -795,6 +800,7 @@ def lmdb_error(kind, code):
     return error
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
@@ -839,6 +845,7 @@ def test_failed_commit_blocks_writes_until_store_is_reopened(path, monkeypatch, 
     store.close()
 
 
+@pytest.mark.quick
 def test_macos_also_flushes_last_page(path, monkeypatch):
     flushed = []
 
@@ -1186,6 +1193,7 @@ def test_reader_retries_when_log_changes_concurrently(path, monkeypatch):
     store.close()
 
 
+@pytest.mark.quick
 def test_reader_fails_when_disk_state_is_unknown(path, monkeypatch):
     """The commit moved the tail into the database but is never published, so retrying would loop forever."""
     store = LMDBStore(path)
@@ -1245,6 +1253,7 @@ def test_concurrent_readers_never_see_mix_of_old_and_new_entries(path):
     assert wrong == []
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
@@ -1278,6 +1287,7 @@ def test_failed_journal_write_blocks_further_writes(path, monkeypatch, error, ki
     store.close()
 
 
+@pytest.mark.quick
 def test_signal_after_journal_write_blocks_further_writes(path, monkeypatch):
     store = LMDBStore(path)
     write = store._journal._write
@@ -1298,6 +1308,7 @@ def test_signal_after_journal_write_blocks_further_writes(path, monkeypatch):
     store.close()
 
 
+@pytest.mark.quick
 def test_journal_accepts_only_what_fits_in_database(path):
     store = LMDBStore(path, map_size=64 * KIB, max_map_size=512 * KIB, sync=False)
     index = 1
@@ -1391,6 +1402,7 @@ def test_error_names_lock_file_that_cannot_be_opened(path):
         LMDBStore(path)
 
 
+@pytest.mark.quick
 def test_files_of_another_server_are_rejected(tmp_path):
     for id in ("n1", "n2"):
         store = LMDBStore(tmp_path / id, server_id=id)
@@ -1429,6 +1441,7 @@ def without_journal(path):
     env.close()
 
 
+@pytest.mark.quick
 def test_database_without_record_of_its_journal_is_rejected(filled):
     identity = (filled / "pyraft.identity").read_bytes()
     without_journal(filled)

@@ -146,6 +146,7 @@ def test_leader_with_the_same_id_at_another_address_is_reported(start, caplog):
     assert "found another leader in the same term: id=n1" in caplog.text
 
 
+@pytest.mark.quick
 def test_reading_follower_drops_a_connection_to_the_wrong_member(start):
     follower = add_follower(start, start("ours.n1"), "ours.n2")
     follower._transport.connections["ours.n1"] = "ours.n2"

@@ -1,7 +1,11 @@
 """Tests for complete clusters over the TCP transport."""
 
+import pytest
+
 from pyraft.transport import TcpTransport
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak, config, eventually
+
+pytestmark = pytest.mark.quick
 
 
 def test_tcp_cluster_commits_writes_and_survives_leader_failure(tmp_path):

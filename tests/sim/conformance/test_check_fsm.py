@@ -525,16 +525,19 @@ def test_broken_state_machine_is_rejected_with_the_violated_contract(kind, findi
     assert rejected.match(f"{contract}: .*{text}.* Contract: ")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("kind", "finding"), BROKEN_AROUND_RESTORE.items())
 def test_mistake_around_restore_is_rejected(kind, finding):
     test_broken_state_machine_is_rejected_with_the_violated_contract(kind, finding)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", [Streams, MovesItsMembers, KnowsItsMembers])
 def test_harmless_habit_around_restore_passes(kind):
     check_fsm(lambda: kind(), COMMANDS)
 
 
+@pytest.mark.quick
 def test_restore_that_waits_passes(monkeypatch, caplog):
     class Waits(Streams):
         def __init__(self):
@@ -557,6 +560,7 @@ def test_restore_that_waits_passes(monkeypatch, caplog):
     assert "Waits.restore() seems to wait" in caplog.text
 
 
+@pytest.mark.quick
 def test_restore_sees_the_context_variables_of_the_caller():
     class Reads(Sums):
         def restore(self, source):

@@ -26,6 +26,8 @@ from pyraft.testing.recordings import record as recording
 from pyraft.testing.sim_kv import OnDiskKvFsm, encode_command
 from tests.support.recordings import VOTES, Tally, files_in, record, refusal
 
+pytestmark = pytest.mark.quick
+
 
 def edited(base, **attributes):
     return type(base.__name__, (base,), attributes)

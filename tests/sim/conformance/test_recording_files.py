@@ -15,6 +15,8 @@ from pyraft.testing import check_release
 from pyraft.testing.recordings import format
 from tests.support.recordings import VOTES, Tally, record, refusal
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def path(tmp_path):

@@ -9,6 +9,8 @@ import pytest
 from pyraft.testing import check_fsm, check_log_store
 from pyraft.testing.sim_kv import KvFsm
 
+pytestmark = pytest.mark.quick
+
 APP = """
 import sys
 from pyraft.logstore import LMDBStore

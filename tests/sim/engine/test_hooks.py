@@ -11,6 +11,8 @@ from pyraft.testing import SimCluster
 from pyraft.testing.faults.recovering import recover
 from tests.support.simulated import QUICK
 
+pytestmark = pytest.mark.quick
+
 
 class Json(FSM):
     def __init__(self):

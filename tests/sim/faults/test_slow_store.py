@@ -20,6 +20,8 @@ from pyraft.testing.sim.stores import MinimalSimStore
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm, encode_command
 from tests.support.simulated import check_outcome, put, roles
 
+pytestmark = pytest.mark.quick
+
 READ_SECONDS = 0.01
 MAX_READS_IN_A_TURN = 64
 FEW_IN_MEMORY = Limits(recent_entries=8, chunk_entries=4, compact_entries=200)

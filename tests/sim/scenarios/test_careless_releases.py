@@ -111,6 +111,7 @@ def test_default_of_a_later_version_needs_no_migration(cluster, through):
     assert gateway.apply(by_use[True], 20).exception(30).kind == "ClassVersionTooLow"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("stored", [OLD.stored, ("purchases", "notes")], ids=["same", "renamed"])
 def test_refused_snapshot_is_expected_only_after_a_rename(cluster, monkeypatch, stored):
     cluster._release = cluster._release._replace(new=OLD._replace(stored=stored))

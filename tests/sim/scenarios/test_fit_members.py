@@ -85,6 +85,7 @@ def test_a_server_is_promoted_only_after_it_has_loaded_the_snapshot(cluster, cal
     assert cluster.checker.members.is_voter(new.id)
 
 
+@pytest.mark.quick
 @calls
 def test_a_server_with_other_results_is_not_promoted(cluster, call):
     new, before = cluster.add_server(), cluster.checker.members.voters

@@ -16,6 +16,8 @@ from pyraft.store import commands
 from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.service.link import SimHttpTransport
 
+pytestmark = pytest.mark.quick
+
 SESSION_TTL = 10
 
 

@@ -9,6 +9,8 @@ from pyraft import NotAppliedError, NotLeaderError, ReadTimeoutError
 from pyraft.testing.sim_kv import encode_command
 from tests.support.simulated import QUICK, follower, put
 
+pytestmark = pytest.mark.quick
+
 COMMAND = encode_command("key", ("put", "1"))
 
 

@@ -10,6 +10,8 @@ from pyraft.testing import SimCluster
 from pyraft.testing.sim.network import SimTransport
 from tests.support.simulated import QUICK, put
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("starts_late", [False, True])
 @pytest.mark.parametrize("reason", ["No space left", "it is catching up"], ids=["failing", "slow"])

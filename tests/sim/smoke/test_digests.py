@@ -17,6 +17,8 @@ from pyraft.testing import faults as f
 from pyraft.testing.sim.policies import PriorityPolicy, RandomPolicy, StickyPolicy
 from tests.support.simulated import QUICK
 
+pytestmark = pytest.mark.quick
+
 FILE = Path(__file__).with_name("digests.json")
 SMALL = Config(max_append_entries=3, max_inflight_appends=2, max_proposals=2)
 
