@@ -202,7 +202,7 @@ CLIENT_AVAILABILITY = Suite(
 
 DIRECT_REQUESTS = Suite(
     "a request without a task starts in time, reads a confirmed state and respects a slow client",
-    ("tests/integration/server/test_direct_requests.py",),
+    ("tests/integration/server/http/test_direct_requests.py",),
     (
         ("batch-gathers-without-limit", "server/http/direct.py", " and started < deadline", ""),
         (

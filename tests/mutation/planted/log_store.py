@@ -5,8 +5,8 @@ from .suite import Suite
 LOG_STORE = Suite(
     "stored entries survive a crash or a power failure, and corruption is reported",
     (
-        "tests/unit/logstore/test_journal.py",
-        "tests/unit/runtime/test_failed_syncs.py",
+        "tests/unit/logstore/_lmdb/test_journal.py",
+        "tests/unit/_util/test_failed_syncs.py",
         "tests/integration/storage/test_lmdb_store.py",
         "tests/integration/storage/test_lmdb_store_model.py",
         "tests/unit/logstore/test_stores.py",

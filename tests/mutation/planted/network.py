@@ -42,7 +42,7 @@ DEAD_CONNECTIONS = Suite(
 
 SLOW_LINKS = Suite(
     "a link that carries heartbeats eventually carries every message, and a dead link is detected soon",
-    ("tests/unit/core/test_replicator.py",),
+    ("tests/unit/core/replication/test_replicator.py",),
     (
         (
             "slow-link-timeout-not-raised",

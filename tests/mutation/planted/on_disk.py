@@ -65,7 +65,7 @@ DURABLE_STEPS = Suite(
 
 INDEX_REPAIRS = Suite(
     "a disk error during a repair of the indexes loses no earlier command of the batch",
-    ("tests/unit/store/test_sqlite_stale_indexes.py",),
+    ("tests/unit/store/sqlite/test_indexes.py",),
     (
         (
             "index-repair-ignores-disk-error",

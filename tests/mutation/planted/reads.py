@@ -4,7 +4,7 @@ from .suite import Suite
 
 BOUNDED_STALENESS = Suite(
     "a read is no older than its max_age, and a read without an age limit needs no quorum",
-    ("tests/integration/server/test_gateway.py",),
+    ("tests/integration/server/sessions/test_gateway.py",),
     (
         (
             "read-age-ignores-suspend",

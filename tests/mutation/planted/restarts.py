@@ -42,7 +42,7 @@ RETRIES = Suite(
 
 ORDER = Suite(
     "a position is synced before it is published or used",
-    ("tests/sim/safety/test_durable_order.py", "tests/unit/runtime/test_sync_order.py"),
+    ("tests/sim/safety/test_durable_order.py", "tests/unit/_util/test_sync_order.py"),
     (
         (
             "order-position-read-after-sync",
@@ -73,7 +73,7 @@ ORDER = Suite(
 
 REPLACEMENTS = Suite(
     "every kind of state survives a restart after the state was replaced",
-    ("tests/unit/store/test_replaced_states.py",),
+    ("tests/unit/store/_sessions/test_replaced_states.py",),
     (
         (
             "replaced-partial-forgets-sessions",

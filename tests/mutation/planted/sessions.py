@@ -4,7 +4,7 @@ from .suite import Suite
 
 SESSION_EXPIRY = Suite(
     "a confirmed session is alive, and only a leader that could receive keepalives expires a session",
-    ("tests/integration/server/test_session_expiry.py",),
+    ("tests/integration/server/sessions/test_session_expiry.py",),
     (
         (
             "former-leader-confirms-session",
@@ -53,7 +53,7 @@ SESSION_EXPIRY = Suite(
 
 SESSIONS_AND_GRANTS = Suite(
     "a session ID is never reused, and locks and queue items are granted and requeued in order",
-    ("tests/unit/store/test_sessions.py", "tests/unit/store/test_semaphores.py"),
+    ("tests/unit/store/_sessions/test_sessions.py", "tests/unit/store/_keys/test_locks_and_queues.py"),
     (
         (
             "session-id-reused",
@@ -114,7 +114,7 @@ SESSIONS_AND_GRANTS = Suite(
 
 EXPIRY_ON_NEW_LEADER = Suite(
     "a new leader confirms and expires sessions only after it has applied all earlier entries",
-    ("tests/integration/server/test_session_expiry.py",),
+    ("tests/integration/server/sessions/test_session_expiry.py",),
     (
         (
             "session-confirmed-before-leader-is-ready",

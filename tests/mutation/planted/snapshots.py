@@ -6,9 +6,9 @@ INTERRUPTED_RESTORES = Suite(
     "an interrupted restore stops only the servers that have diverged, and they report the reason",
     (
         "tests/paper/test_section_7_log_compaction.py",
-        "tests/unit/snapshots/test_meta_json.py",
+        "tests/unit/snapshots/_file/test_meta.py",
         "tests/sim/scenarios/test_restore.py",
-        "tests/unit/core/test_replicator.py",
+        "tests/unit/core/replication/test_replicator.py",
     ),
     (
         (

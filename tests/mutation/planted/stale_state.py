@@ -216,7 +216,7 @@ ROLES = Suite(
 
 STARTUP = Suite(
     "a start that tries several unusable snapshots remembers each of them",
-    ("tests/unit/snapshots/test_unusable_snapshots.py",),
+    ("tests/unit/core/snapshot/test_startup.py",),
     (
         (
             "unusable-half-state-of-first-snapshot-only",

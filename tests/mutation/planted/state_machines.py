@@ -30,9 +30,9 @@ FSM_REUSE = Suite(
 KEY_VALUE_STORE = Suite(
     "a session's commands are applied exactly once, and each grant belongs to one session",
     (
-        "tests/unit/store/test_sessions.py",
-        "tests/unit/store/test_semaphores.py",
-        "tests/unit/store/test_store.py",
+        "tests/unit/store/_sessions/test_sessions.py",
+        "tests/unit/store/_keys/test_locks_and_queues.py",
+        "tests/unit/store/_keys/test_store.py",
     ),
     (
         (
@@ -157,7 +157,7 @@ KEY_VALUE_STORE = Suite(
 
 OUTCOMES = Suite(
     "members report commands whose outcomes differ, and nothing else, until the member is rebuilt",
-    ("tests/unit/core/test_outcomes.py", "tests/sim/scenarios/test_diverging_outcomes.py"),
+    ("tests/unit/core/apply/record/test_outcomes.py", "tests/sim/scenarios/test_diverging_outcomes.py"),
     (
         (
             "batch-exception-not-compared",
@@ -243,7 +243,7 @@ REPLAY = Suite(
 
 DOMAIN_STATE = Suite(
     "a state that is packed in columns has the bytes and the errors of the general encoding",
-    ("tests/unit/store/test_state_encoding.py",),
+    ("tests/unit/store/domain/test_replicated_state.py",),
     (
         (
             "sharing-between-batches-lost",
@@ -267,7 +267,10 @@ DOMAIN_STATE = Suite(
 
 LARGE_STATES = Suite(
     "a large state is copied, sorted and expired in pieces",
-    ("tests/unit/store/test_large_states.py", "tests/integration/server/test_session_expiry.py"),
+    (
+        "tests/unit/store/_keys/test_large_states.py",
+        "tests/integration/server/sessions/test_session_expiry.py",
+    ),
     (
         (
             "write-changes-a-shared-chunk",

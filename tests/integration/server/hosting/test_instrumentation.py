@@ -32,7 +32,7 @@ from opentelemetry.instrumentation.sqlite3 import SQLite3Instrumentor
 for instrumentor in (GrpcInstrumentorClient, GrpcInstrumentorServer, SQLite3Instrumentor):
     instrumentor().instrument()
 
-from tests.integration.server.test_instrumentation import main
+from tests.integration.server.hosting.test_instrumentation import main
 
 main()
 """

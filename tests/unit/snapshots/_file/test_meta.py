@@ -12,7 +12,7 @@ from pyraft.snapshots import SnapshotMeta
 from pyraft.snapshots._file.meta import decode_meta, encode_meta
 from tests.unit.snapshots.helpers import without_meta_crc
 
-GOLDEN = sorted((Path(__file__).parent / "golden" / "snapshots").iterdir())
+GOLDEN = sorted((Path(__file__).parents[1] / "golden" / "snapshots").iterdir())
 
 VOTER = Server("n1", "a1")
 

@@ -103,10 +103,10 @@ def test_digests_are_the_same_as_in_earlier_versions():
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
 def test_digests_do_not_depend_on_the_hash_seed(hash_seed):
-    code = "from tests.unit.store.test_state_digests import *; print(*pinned_digests())"
+    code = "from tests.unit.store._encoding.test_digests import *; print(*pinned_digests())"
     output = subprocess.check_output(
         [sys.executable, "-c", code],
-        cwd=Path(__file__).parents[3],
+        cwd=Path(__file__).parents[4],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         text=True,
     )

@@ -216,7 +216,7 @@ def test_pure_python_msgpack_gives_the_same_results():
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", selected, __file__],
         env={**os.environ, "MSGPACK_PUREPYTHON": "1"},
-        cwd=Path(__file__).parents[3],
+        cwd=Path(__file__).parents[4],
         capture_output=True,
         text=True,
         check=False,

@@ -24,7 +24,7 @@ SCOPES = ("pyraft", "shop")
 def test_every_member_adds_spans_to_the_trace(tmp_path, kind):
     pytest.importorskip("opentelemetry.sdk")
     done = subprocess.run(
-        [sys.executable, "-m", "tests.integration.server.test_tracing", str(tmp_path), kind],
+        [sys.executable, "-m", "tests.integration.server.monitoring.test_tracing", str(tmp_path), kind],
         cwd=PROJECT,
         env={**os.environ, "PYTHONPATH": str(PROJECT)},
         capture_output=True,

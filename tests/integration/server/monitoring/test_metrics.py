@@ -18,7 +18,7 @@ from pyraft.store._encoding.codec import pack, unpack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import agreed_leader, running, send_http
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[4] / "docs"
 
 
 @pytest.fixture

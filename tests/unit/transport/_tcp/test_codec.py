@@ -42,7 +42,7 @@ GOLDEN = {
     name: bytes.fromhex(digits)
     for name, digits in (
         line.split()
-        for line in (Path(__file__).parent / "golden_tcp.txt").read_text().splitlines()
+        for line in (Path(__file__).parents[1] / "golden_tcp.txt").read_text().splitlines()
         if not line.startswith("#")
     )
 }

@@ -20,7 +20,7 @@ GOLDEN = {
     name: bytes.fromhex(digits)
     for name, digits in (
         line.split()
-        for line in (Path(__file__).parent / "golden_tcp_full.txt").read_text().splitlines()
+        for line in (Path(__file__).parents[1] / "golden_tcp_full.txt").read_text().splitlines()
         if not line.startswith("#")
     )
 }

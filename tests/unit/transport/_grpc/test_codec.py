@@ -49,7 +49,7 @@ GOLDEN = {
     name: b"" if text == "-" else bytes.fromhex(text)
     for name, text in (
         line.split()
-        for line in (Path(__file__).parent / "golden_grpc.txt").read_text().splitlines()
+        for line in (Path(__file__).parents[1] / "golden_grpc.txt").read_text().splitlines()
         if not line.startswith("#")
     )
 }
