@@ -4,7 +4,7 @@ The thread that submits a read sends the round's heartbeat on a pipeline, to jus
 The transport thread that receives the last response completes the reads and starts the next round.
 
 A direct round can only confirm. In any other case, its reads fall back to the regular rounds of
-``leader/read_index.py``, which also handle every error. docs/design/replication.md has the safety argument,
+``rounds.py``, which also handle every error. docs/design/replication.md has the safety argument,
 which relies on these rules:
 
 - No response predates a read. A round's reads are fixed before it is sent. A pipeline has at most one request in

@@ -6,7 +6,7 @@ next one, because the current round's index may predate a write that completed b
 Requests to a remote leader run on the ``pyraft-<id>-call`` thread, so that each read can time out at its own
 deadline while the shared request is still in flight.
 
-On the leader, a read first tries a direct round (direct_reads.py). The read thread then only watches
+On the leader, a read first tries a direct round (direct.py). The read thread then only watches
 the round's deadline, and takes over the reads that fall back.
 
 ``StateRead`` additionally runs a user function on the FSM thread, between two commands, once the index is

@@ -1,7 +1,7 @@
 """ReadIndex: confirm leadership with a quorum of responses to requests sent *after* the read arrived.
 
 Main thread only. Reads that arrive while a heartbeat round is in flight share the next round. While the
-leader holds a read lease (see ``read_lease.py``), no round is needed.
+leader holds a read lease (see ``lease.py``), no round is needed.
 
 Source: dissertation §6.4.
 """

@@ -47,7 +47,7 @@ class OutcomeCheck:
 
     Attributes:
         uncompared: The members that had no outcomes for commands that this server has applied. The states must
-            be compared instead; see coordination/missed_entries.py, which empties this set.
+            be compared instead; see divergence/missed_entries.py, which empties this set.
     """
 
     def __init__(self, node: NodeServices) -> None:

@@ -4,7 +4,7 @@ The FSM thread appends the sums of outcomes.py to a file, one frame for each bat
 survives the death of the process, and what a power loss takes is merely not compared. A frame is never
 replaced by that of a later run, unless an operator accepts it.
 
-The state is compared too, where recorded_states.py has its hash. A difference of either kind may be one of form, which
+The state is compared too, where states.py has its hash. A difference of either kind may be one of form, which
 would take every member out of service, so a server refuses calls only after both. See docs/design/state-machines.md.
 """
 
