@@ -1,10 +1,11 @@
-"""Check that the functions that ARCHITECTURE.md names in the life of a command exist."""
+"""ARCHITECTURE.md names functions that exist, and every folder of the package."""
 
 import ast
 import re
 from pathlib import Path
 
 PROJECT = Path(__file__).parents[3]
+PAGE = (PROJECT / "ARCHITECTURE.md").read_text(encoding="utf-8")
 
 
 def functions_in(file: str) -> set[str]:
@@ -15,9 +16,17 @@ def functions_in(file: str) -> set[str]:
     }
 
 
-def test_each_step_of_a_command_names_a_function_in_its_file():
-    first_section = (PROJECT / "ARCHITECTURE.md").read_text(encoding="utf-8").split("\n## ")[1]
-    steps = re.findall(r"`(\S+\.py)` \| `(\S+)`", first_section)
+def test_each_step_names_a_function_in_its_file():
+    steps = re.findall(r"\| `(\S+\.py)` \| `(\S+)` \|", PAGE)
 
-    assert len(steps) == first_section.count(".py`") > 0
+    assert len(steps) > 30
     assert [(file, name) for file, name in steps if name not in functions_in(file)] == []
+
+
+def test_every_folder_is_explained():
+    package = PROJECT / "pyraft"
+    folders = [
+        path.parent.name for path in (*package.glob("*/__init__.py"), *package.glob("core/*/__init__.py"))
+    ]
+
+    assert [name for name in folders if not re.search(rf"^\|[^|]*`{name}/`", PAGE, re.MULTILINE)] == []
