@@ -5,7 +5,7 @@ import io
 import pytest
 
 from pyraft import Replicated, command, query
-from pyraft.core.reads.reader import _needs_no_argument
+from pyraft.core.reads.state_read import _needs_no_argument
 from pyraft.store import encode_call
 from pyraft.store.domain.fit import class_terms
 

@@ -8,8 +8,8 @@ from types import MethodType
 import pytest
 
 from pyraft import query
-from pyraft.core.reads import reader as read_index
-from pyraft.core.reads.reader import _needs_no_argument
+from pyraft.core.reads import state_read
+from pyraft.core.reads.state_read import _needs_no_argument
 
 PARAMETERS = [
     "",
@@ -81,6 +81,6 @@ def test_ordinary_functions_need_no_signature(monkeypatch):
         def total(self):
             pass
 
-    monkeypatch.delattr(read_index, "signature")
+    monkeypatch.delattr(state_read, "signature")
     assert all(map(_needs_no_argument, [lambda: 1, Counter().plain, Counter().total]))
     assert not any(map(_needs_no_argument, [lambda fsm: 1, Counter.plain, Counter.total]))
