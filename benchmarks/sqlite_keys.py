@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from uuid import uuid4
 
 from pyraft import Log, Sessions, command
-from pyraft.fsm import capture_digest, disk_state
+from pyraft._fsm.capabilities import capture_digest, disk_state
 from pyraft.store import SqliteFSM, encode_call, extensions, pack_answer
 from pyraft.store._retries.call_keys import RECORD_BYTES
 from pyraft.store.domain.calls import encode_once

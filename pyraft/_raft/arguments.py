@@ -2,6 +2,8 @@
 
 import os
 
+from .._fsm.capabilities import disk_state
+from .._fsm.checks import check_plain_methods
 from .._util.fs import check_directory_path
 from ..config import Config
 from ..core.apply.disk_fsm import DiskFsm
@@ -9,7 +11,7 @@ from ..core.rules.membership import MembershipChange
 from ..errors import (
     ConfigError,
 )
-from ..fsm import FSM, check_plain_methods, disk_state
+from ..fsm import FSM
 from ..logstore.base import LogStore, StableStore
 from ..runtime.threads import Runtime
 from ..snapshots.base import SnapshotStore

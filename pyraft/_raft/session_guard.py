@@ -7,9 +7,10 @@ so it keeps running unless one is a retry.
 
 from contextlib import suppress
 
+from .._fsm.sessions import NEEDS_SESSIONS, is_sessions, lacks_sessions
 from ..core.node import Node
 from ..errors import ConfigError, FSMFailedError
-from ..fsm import FSM, NEEDS_SESSIONS, is_sessions, lacks_sessions
+from ..fsm import FSM
 from ..log import COMMAND, Log
 lazy from ..store.extensions import Do, End, Open, read_extension
 

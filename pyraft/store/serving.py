@@ -2,7 +2,8 @@
 
 from importlib import import_module
 
-from ..fsm import FSM, BackgroundDuties
+from .._fsm.capabilities import BackgroundDuties
+from ..fsm import FSM
 
 
 def create_duties(sessions: FSM, raft: object) -> BackgroundDuties:

@@ -3,7 +3,7 @@
 import io
 
 from pyraft import BatchingFSM, FSMSnapshot, Log, LogType, OnDiskFSM, Sessions
-from pyraft.fsm import disk_state
+from pyraft._fsm.capabilities import disk_state
 
 
 class Disk:

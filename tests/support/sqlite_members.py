@@ -1,7 +1,7 @@
 """A ``SqliteFSM`` behind ``Sessions`` that receives its entries from the test instead of a cluster."""
 
 from pyraft import Log, LogType, Sessions
-from pyraft.fsm import capture_digest, disk_state
+from pyraft._fsm.capabilities import capture_digest, disk_state
 from pyraft.store import encode_call, encode_migration, extensions
 from pyraft.store.domain.class_versions import try_migration
 from pyraft.store.versions import MAX_VERSION, raise_version

@@ -11,9 +11,9 @@ from random import Random
 import pytest
 
 from pyraft import ConfigError, Log, Replicated, Sessions, Store, VersionedFSM, command
+from pyraft._fsm.capabilities import capabilities_of
 from pyraft._util.results import ResultEncoder
 from pyraft.core.apply.record.outcomes import scheme_of
-from pyraft.fsm import capabilities_of
 from pyraft.retry_cache.values import Encoder
 from pyraft.store import SqliteFSM, extensions
 from pyraft.testing import check_fsm

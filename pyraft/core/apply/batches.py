@@ -7,7 +7,8 @@ their locals. Each method therefore clears its locals before it returns.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ...fsm import BatchingFSM, Capabilities
+from ..._fsm.capabilities import Capabilities
+from ...fsm import BatchingFSM
 from ...log import COMMAND, Log, LogType
 from ...runtime.threads import Runtime
 from ..rules.election import LogPosition

@@ -10,9 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+from ..._fsm.capabilities import POSITION_KEY, DiskState
 from ..._util.fs import disk_errors, make_directory
 from ...errors import REJOIN, ConfigError, CorruptStoreError, FSMFailedError, RaftShutdownError
-from ...fsm import POSITION_KEY, DiskState, UpdateNeededError
+from ...fsm import UpdateNeededError
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta
 from ..state.checkpoint import NewerRecordError

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from ..._fsm.capabilities import Capabilities
 from ...configuration import decode_configuration
-from ...fsm import Capabilities
 from ...futures import RaftFuture
 from ...log import Log
 from .applied import AppliedState

@@ -1,8 +1,8 @@
 """Ask a member whether its state machine has client sessions. A member from ``Raft.open`` has no gateway to ask."""
 
+from ..._fsm.sessions import contains_sessions
 from ...configuration import Server
 from ...errors import UnsupportedProtocolError
-from ...fsm import contains_sessions
 from ...futures import RaftFuture
 from ..apply.record.outcomes import EXCEPTIONS, VALUES
 from ..channels.channel import Channel

@@ -9,8 +9,8 @@ from functools import partial
 from math import inf
 from typing import BinaryIO, NamedTuple, cast
 
+from ..._fsm.sinks import SnapshotStream, stream_of
 from ...errors import SnapshotFailedError, StorageError
-from ...fsm import SnapshotStream, stream_of
 from ...snapshots.base import SnapshotMeta
 from ..apply.events import CapturedState
 from ..apply.persist import lineage_of, release

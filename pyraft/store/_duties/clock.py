@@ -8,8 +8,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from ..._fsm.capabilities import capabilities_of
 from ...core.rules.timing import MAX_TIME_AHEAD
-from ...fsm import capabilities_of
 from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft, RaftInternals

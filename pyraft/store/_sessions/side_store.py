@@ -15,8 +15,9 @@ from collections.abc import Callable, Mapping
 from io import BytesIO, RawIOBase
 from typing import Any, BinaryIO
 
+from ..._fsm.sinks import SnapshotStream, StreamableSnapshot, persist_checked, stream_of
 from ...errors import REJOIN, ConfigError, CorruptStoreError
-from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, persist_checked, stream_of
+from ...fsm import FSMSnapshot
 from ...log import Log
 from ...snapshots.base import SnapshotSink
 from .._encoding.codec import pack, unpack

@@ -16,8 +16,9 @@ from io import BufferedReader, RawIOBase
 from itertools import chain, islice
 from typing import Any, BinaryIO, cast
 
+from ..._fsm.sinks import SnapshotStream, StreamableSnapshot, persist_checked, stream_of
 from ...errors import ConfigError, CorruptStoreError, UnsupportedProtocolError
-from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, persist_checked, stream_of
+from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
 from .._encoding.codec import pack, unpack
 from .._keys import snapshot as store_snapshot

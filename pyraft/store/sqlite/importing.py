@@ -15,8 +15,9 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, BinaryIO, NoReturn
 
+from ..._fsm.capabilities import POSITION_KEY
 from ...errors import SnapshotFailedError, StoreFullError, UnsupportedProtocolError
-from ...fsm import FSM, POSITION_KEY
+from ...fsm import FSM
 from ...snapshots.backup_file import can_rewind
 from .._encoding.sql_text import quote
 from .._sessions.sessions import Sessions

@@ -12,7 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from ...fsm import FSM, DiskState, disk_state
+from ..._fsm.capabilities import DiskState, disk_state
+from ...fsm import FSM
 from .common import _ContractViolation, short
 from .fsm import _apply_uncommitted, _feed, _FsmFixture, _on_another_thread, _persisted, _state
 

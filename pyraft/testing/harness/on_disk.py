@@ -8,8 +8,9 @@ from io import BytesIO
 from tempfile import TemporaryDirectory
 from typing import Any, BinaryIO
 
+from ..._fsm.capabilities import POSITION_KEY, capture_digest, disk_state, has_digest
 from ...core.apply.disk_fsm import _POSITION
-from ...fsm import FSM, POSITION_KEY, OnDiskFSM, capture_digest, disk_state, has_digest
+from ...fsm import FSM, OnDiskFSM
 from ...store._sessions.sessions import Sessions
 from ..checkers.invariants import InvariantChecker
 from ..conformance.common import captured_bytes

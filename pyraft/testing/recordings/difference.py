@@ -5,7 +5,8 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Any
 
-from ...fsm import FSM, disk_state
+from ..._fsm.capabilities import disk_state
+from ...fsm import FSM
 from ...store._sessions.dispatch import _unwrap
 from ...store.domain.machine import holder_of, is_machine
 from ..check_fsm import _describe_difference

@@ -9,10 +9,11 @@ from hashlib import sha256
 from typing import Any
 
 from ... import __version__
+from ..._fsm.capabilities import capabilities_of, digest_schema, disk_state
 from ..._util.results import ResultEncoder
 from ...core.apply.record.outcomes import RESULTS, VALUES, scheme_of
 from ...errors import CommandFailedError, ConfigError
-from ...fsm import FSM, capabilities_of, digest_schema, disk_state
+from ...fsm import FSM
 from ...log import Log
 from ...store._sessions.dispatch import _unwrap, class_versions
 from ...store._sessions.sessions import Sessions, _comparable_result, _is_success

@@ -23,10 +23,10 @@ from pyraft import (
     Store,
     recover_cluster,
 )
+from pyraft._fsm.capabilities import POSITION_KEY
 from pyraft.configuration import encode_configuration
 from pyraft.core.state.checkpoint import CHECKPOINT_KEY
 from pyraft.core.state.node_state import HARD_STATE_KEY
-from pyraft.fsm import POSITION_KEY
 from pyraft.log import LogType
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore

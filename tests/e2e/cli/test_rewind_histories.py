@@ -7,8 +7,8 @@ from tempfile import mkdtemp
 import pytest
 
 from pyraft import Log, Replicated, Sessions, command
+from pyraft._fsm.capabilities import disk_state
 from pyraft.cli import main
-from pyraft.fsm import disk_state
 from pyraft.logstore.offline import StoppedStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.snapshots.backup_file import check_backup, read_backup

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from pyraft import CommandFailedError, Log, Sessions, command, command_context, query
-from pyraft.fsm import disk_state
+from pyraft._fsm.capabilities import disk_state
 from pyraft.store import SqliteFSM, encode_call, extensions
 from pyraft.store.versions import MAX_VERSION, raise_version
 from tests.support.clusters import WAIT_TIMEOUT

@@ -5,7 +5,8 @@ import shutil
 import pytest
 
 from pyraft import Log, Raft, RaftError, Sessions
-from pyraft.fsm import UpdateNeededError, capabilities_of
+from pyraft._fsm.capabilities import capabilities_of
+from pyraft.fsm import UpdateNeededError
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import encode_call
 from pyraft.store.versions import BASELINE, EXTENDED_TYPES, raise_version

@@ -7,11 +7,11 @@ from itertools import product
 import pytest
 
 from pyraft import RaftError, StorageError
+from pyraft._fsm.sinks import SnapshotStream, StreamableSnapshot
 from pyraft.core.context import NodeContext
 from pyraft.core.divergence.verification import Verifier
 from pyraft.core.rules.election import CatchUpTarget
 from pyraft.errors import TransportError, VerificationFailedError
-from pyraft.fsm import SnapshotStream, StreamableSnapshot
 from pyraft.futures import RaftFuture
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.invariants import InvariantChecker

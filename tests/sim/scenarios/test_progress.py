@@ -5,7 +5,7 @@ import re
 import pytest
 
 from pyraft import FSM, BatchingFSM, Config, FSMSnapshot, Replicated, command
-from pyraft.fsm import BackupRewriter
+from pyraft._fsm.capabilities import BackupRewriter
 from pyraft.store import encode_call, encode_migration
 from tests.support.simulated import roles
 from tests.support.simulated_restores import restore

@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
+from ...._fsm.capabilities import Capabilities
+from ...._fsm.sessions import is_sessions
 from ...._util.checksums import MAX_CRC_BYTES, crc32_holding_gil
-from ....fsm import Capabilities, is_sessions
 lazy from ...._util.checksums import crc32
 
 BLOCK = 1024

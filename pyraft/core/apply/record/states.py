@@ -7,8 +7,8 @@ state in a database, which is ahead of the replay.
 import json
 from typing import NamedTuple, Protocol
 
+from ...._fsm.capabilities import Capabilities
 from ....errors import StorageError
-from ....fsm import Capabilities
 from ....log import Log
 from ....runtime.logs import GuardedLogger
 from ..thread_status import ThreadStatus

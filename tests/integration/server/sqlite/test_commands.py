@@ -24,7 +24,7 @@ from pyraft import (
     command_context,
     query,
 )
-from pyraft.fsm import capabilities_of
+from pyraft._fsm.capabilities import capabilities_of
 from pyraft.server import Server
 from pyraft.store import Sessions, SqliteFSM, encode_call, encode_migration, extensions, read_answer
 from pyraft.store._sessions.dispatch import check_command, class_versions, rejected_form, try_migration

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft import FSM, FSMSnapshot, Log
+from pyraft._fsm.capabilities import capture_digest
 from pyraft.configuration import Configuration
 from pyraft.core.apply.events import CapturedState
 from pyraft.core.apply.persist import copy_all, persist, write_snapshot
 from pyraft.core.roles.install_snapshot import _copy
 from pyraft.errors import RaftError, SnapshotFailedError
-from pyraft.fsm import capture_digest
 from pyraft.snapshots.inmem import InmemSnapshotStore
 from pyraft.store import Sessions, Store
 from pyraft.store._sessions.side_store import CombinedSnapshot

@@ -86,7 +86,7 @@ def test_state_is_whole_at_startup_and_from_the_leader(open_stream, read, tmp_pa
 
 @pytest.mark.parametrize("open_stream", [None, as_file, after_a_header])
 def test_sessions_are_found_in_a_file(open_stream, tmp_path, monkeypatch):
-    monkeypatch.setattr("pyraft.fsm.unserved_sessions", {})
+    monkeypatch.setattr("pyraft._fsm.sessions.unserved_sessions", {})
     with cluster_with(open_stream, Recorder, tmp_path) as cluster:
         raft = cluster.leader().raft
         raft.apply(b"pyraft-sessions-1\n\0\0\0\0").result(WAIT_TIMEOUT)

@@ -3,7 +3,7 @@
 import pytest
 
 from pyraft import FSM
-from pyraft.fsm import contains_sessions, is_sessions, lacks_sessions, mark_served
+from pyraft._fsm.sessions import contains_sessions, is_sessions, lacks_sessions, mark_served
 from pyraft.store import Sessions, Store
 
 

@@ -7,8 +7,8 @@ from hashlib import sha256
 import pytest
 
 from pyraft import FSMSnapshot, Log, SnapshotFailedError
+from pyraft._fsm.capabilities import capture_digest
 from pyraft.core.snapshot.pacing import Pacer
-from pyraft.fsm import capture_digest
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.store import Sessions
 from pyraft.testing import check_fsm

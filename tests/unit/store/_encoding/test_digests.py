@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from pyraft import FSM, ConfigError, Log, Replicated, Sessions, Store, command, query
-from pyraft.fsm import capture_digest, has_digest
+from pyraft._fsm.capabilities import capture_digest, has_digest
 from pyraft.store import commands, encode_call
 from pyraft.store.extensions import do, end_session, open_session, set_limit
 from pyraft.store.versions import raise_version

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from pyraft import Configuration, Log, Raft, RaftError, Replicated, Sessions, command, command_context, query
-from pyraft.fsm import capture_digest
+from pyraft._fsm.capabilities import capture_digest
 from pyraft.logstore import LMDBStore
 from pyraft.recovery import recover_cluster
 from pyraft.snapshots import FileSnapshotStore, SnapshotMeta

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from pyraft import FSM, BatchingFSM, Log, Replicated, Sessions, command, command_context
-from pyraft.fsm import disk_state
+from pyraft._fsm.capabilities import disk_state
 from pyraft.store import SqliteFSM, encode_call
 from pyraft.store._encoding.codec import pack, unpack, was_not_admitted
 from pyraft.store._retries.session_table import MAX_RESULT_BYTES, MAX_RESULTS

@@ -14,7 +14,7 @@ from pyraft import (
     Sessions,
     query,
 )
-from pyraft.fsm import capture_digest, disk_state
+from pyraft._fsm.capabilities import capture_digest, disk_state
 from pyraft.server.gateway.reads import run_reads
 from pyraft.store import Store, extensions, read_answer
 from pyraft.store._encoding.codec import pack

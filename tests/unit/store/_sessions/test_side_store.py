@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from pyraft import FSM, CommandFailedError, CorruptStoreError, Sessions, Store
-from pyraft.fsm import capture_digest, disk_state
+from pyraft._fsm.capabilities import capture_digest, disk_state
 from pyraft.store import commands, extensions, read_answer
 from pyraft.store._sessions import side_store
 from pyraft.store.versions import MAX_VERSION, SIDE_STORE, StoreRequiredError, raise_version

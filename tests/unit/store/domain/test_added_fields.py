@@ -15,7 +15,7 @@ import pydantic
 import pytest
 
 from pyraft import CommandFailedError, Replicated, command, query
-from pyraft.fsm import capabilities_of
+from pyraft._fsm.capabilities import capabilities_of
 from pyraft.log import Log
 from pyraft.store import Sessions, encode_call, extensions
 from pyraft.store._encoding.codec import read_answer

@@ -8,7 +8,8 @@ from typing import ClassVar
 import pytest
 
 from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command, command_context
-from pyraft.fsm import UpdateNeededError, capture_digest
+from pyraft._fsm.capabilities import capture_digest
+from pyraft.fsm import UpdateNeededError
 from pyraft.store import Sessions, check_command, encode_call, encode_migration, extensions
 from pyraft.store._sessions.dispatch import differences
 from pyraft.testing import check_fsm

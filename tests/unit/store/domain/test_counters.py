@@ -5,7 +5,8 @@ import re
 import pytest
 
 from pyraft import ConfigError
-from pyraft.fsm import UpdateNeededError, capabilities_of
+from pyraft._fsm.capabilities import capabilities_of
+from pyraft.fsm import UpdateNeededError
 from tests.support.class_shapes import define, load, steps
 
 TOP = """

@@ -7,7 +7,7 @@ from textwrap import dedent
 import pytest
 
 from pyraft import ConfigError
-from pyraft.fsm import capabilities_of
+from pyraft._fsm.capabilities import capabilities_of
 from tests.support.class_shapes import define, steps, used
 
 COUNTER = (

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from pyraft import ConfigError, CorruptStoreError, Log, Replicated, Sessions
-from pyraft.fsm import UpdateNeededError, capabilities_of
+from pyraft._fsm.capabilities import capabilities_of
+from pyraft.fsm import UpdateNeededError
 from pyraft.store import encode_call, encode_migration
 from pyraft.store._sessions.dispatch import try_migration
 from pyraft.store.domain.calls import pack_migration

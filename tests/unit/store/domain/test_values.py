@@ -30,7 +30,7 @@ from pyraft import (
     command_context,
     query,
 )
-from pyraft.fsm import capture_digest
+from pyraft._fsm.capabilities import capture_digest
 from pyraft.store import TypeCodec, check_command, encode_call, extensions, read_answer
 from pyraft.store.domain.calls import MARK, Call, pack_typed
 from pyraft.testing import check_fsm

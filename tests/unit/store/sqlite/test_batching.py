@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 import pytest
 
 from pyraft import Log, LogType, Sessions, command, command_context
-from pyraft.fsm import capture_digest, disk_state
+from pyraft._fsm.capabilities import capture_digest, disk_state
 from pyraft.store import SqliteFSM, commands, encode_call, extensions
 from pyraft.store.versions import NESTED_UNDO, raise_version
 

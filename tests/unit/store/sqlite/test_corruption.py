@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from pyraft import Log, LogType
-from pyraft.fsm import capture_digest
+from pyraft._fsm.capabilities import capture_digest
 from pyraft.store import SqliteFSM
 
 FULL_TEXT = "CREATE VIRTUAL TABLE t USING fts5(a); INSERT INTO t VALUES ('one two')"

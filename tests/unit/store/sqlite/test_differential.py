@@ -16,7 +16,7 @@ from contextlib import closing
 import pytest
 
 from pyraft import Log
-from pyraft.fsm import capture_digest
+from pyraft._fsm.capabilities import capture_digest
 from pyraft.store import SqliteFSM
 
 SEEDS = range(int(os.environ.get("SQLITE_SEEDS", "12")))

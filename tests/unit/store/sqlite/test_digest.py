@@ -7,7 +7,7 @@ from contextvars import copy_context
 import pytest
 
 from pyraft import RaftError
-from pyraft.fsm import on_digest_write
+from pyraft._fsm.sinks import on_digest_write
 from pyraft.store import SqliteFSM
 
 

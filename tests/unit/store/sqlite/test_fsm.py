@@ -18,7 +18,8 @@ from pathlib import Path
 import pytest
 
 from pyraft import ConfigError, CorruptStoreError, Log, LogType, Sessions, StorageError
-from pyraft.fsm import capture_digest, digest_schema, disk_state, stream_of
+from pyraft._fsm.capabilities import capture_digest, digest_schema, disk_state
+from pyraft._fsm.sinks import stream_of
 from pyraft.store import SqliteFSM, query
 from pyraft.store.extensions import enable_store, open_session
 from pyraft.store.sqlite import database, files

@@ -15,7 +15,8 @@ from uuid import UUID
 import pytest
 
 from pyraft import CommandFailedError, KeyReusedError, Log, Replicated, Sessions, command, query
-from pyraft.fsm import UpdateNeededError, digest_schema
+from pyraft._fsm.capabilities import digest_schema
+from pyraft.fsm import UpdateNeededError
 from pyraft.store import SqliteFSM, encode_call, encode_migration, pack_answer, pack_refusal, read_answer
 from pyraft.store._encoding.outcomes import comparable_answer
 from pyraft.store._retries import call_keys as key_table

@@ -5,6 +5,7 @@ from zlib import crc32
 
 import pytest
 
+from pyraft._fsm.capabilities import capabilities_of
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.apply.record import outcomes
@@ -12,7 +13,7 @@ from pyraft.core.apply.record.outcomes import RESULTS, OutcomeHistory
 from pyraft.core.rules.disputes import Dispute, assign_majorities
 from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CommandFailedError, ConflictError
-from pyraft.fsm import BatchingFSM, capabilities_of
+from pyraft.fsm import BatchingFSM
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 from pyraft.runtime.threads import ThreadRuntime

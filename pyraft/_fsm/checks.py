@@ -1,0 +1,55 @@
+"""Refusing a state machine that cannot work, before a server starts."""
+
+from .._util.results import ResultEncoder
+from ..errors import ConfigError
+from ..fsm import FSM, BatchingFSM, ConfigurationStore, OnDiskFSM, VersionedFSM
+from .capabilities import capabilities_of, is_deferred
+
+
+def command_names(cls: type) -> list[str]:
+    """Return the names of the ``@command`` methods of a class."""
+    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).copy().items()}
+    specs = {name: getattr(member, "__pyraft_call__", None) for name, member in members.items()}
+    return [name for name, spec in specs.items() if getattr(spec, "kind", None) == "command"]
+
+
+def check_versioned(fsm: FSM) -> None:
+    """Raise ConfigError if ``fsm`` is a ``VersionedFSM`` that cannot work."""
+    if not isinstance(fsm, VersionedFSM):
+        return
+    name = type(fsm).__name__
+    version: object = fsm.code_version
+    if not isinstance(version, int) or isinstance(version, bool) or not 0 < version < 2**63:
+        raise ConfigError(f"{name}.code_version must be a positive integer below 2**63, got {version!r:.80}")
+    if command_names(type(fsm)) or not isinstance(capabilities_of(fsm).encode_result, ResultEncoder):
+        raise ConfigError(
+            f"{name} cannot combine VersionedFSM with Store, Replicated, Sessions or @command methods, whose results "
+            "are compared in another way. Remove that base class; see docs/how-to/deploy-a-new-release.md"
+        )
+
+
+def check_plain_methods(fsm: FSM) -> None:
+    """Raise ConfigError if a method of ``fsm`` is a coroutine function or a generator function.
+
+    Calling such a method does not run its body, so commands would be acknowledged without any effect. The same
+    holds for a ``@command`` of a class that does not dispatch calls. It also calls ``check_versioned``.
+    """
+    check_versioned(fsm)
+    if not hasattr(fsm, "_replicated") and (commands := command_names(type(fsm))):
+        raise ConfigError(
+            f"{type(fsm).__name__}.{commands[0]} would never run, because @command requires a subclass of Replicated "
+            "or SqliteFSM. Change the base class, or handle the command in apply()"
+        )
+    names = ["apply", "snapshot", "restore", "is_fatal"]
+    if isinstance(fsm, BatchingFSM):
+        names.append("apply_batch")
+    if isinstance(fsm, ConfigurationStore):
+        names.append("store_configuration")
+    if isinstance(fsm, OnDiskFSM):
+        names += ["open", "commit", "sync", "close"]
+    for name in names:
+        if is_deferred(getattr(fsm, name)):
+            raise ConfigError(
+                f"{type(fsm).__name__}.{name} must be a plain function, because pyraft calls it on a thread "
+                "without an event loop. Define it without async or yield"
+            )

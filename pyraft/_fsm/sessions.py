@@ -1,0 +1,52 @@
+"""Whether a state machine has a ``Sessions``.
+
+An application's wrapper may hide one, so the answer is not always certain. Each function errs on the side that its
+callers can afford.
+"""
+
+from weakref import WeakValueDictionary
+
+from ..fsm import FSM
+
+NEEDS_SESSIONS = (
+    "No data was lost. Start this member on the same directory with pyraft.server.Server, or pass Sessions(fsm) "
+    "to Raft.open; see docs/how-to/move-to-server.md"
+)
+
+_MAX_WRAPPERS = 4
+
+unserved_sessions: WeakValueDictionary[int, FSM] = WeakValueDictionary()
+"""The ``Sessions`` objects that no server was given, by ``id``. An application's wrapper may hide one."""
+
+
+def mark_created(sessions: FSM) -> None:
+    """Record a new ``Sessions``, which may end up inside a wrapper."""
+    unserved_sessions[id(sessions)] = sessions
+
+
+def mark_served(fsm: FSM) -> None:
+    """Record that a server was given ``fsm`` itself, so that no wrapper hides it."""
+    unserved_sessions.pop(id(fsm), None)
+
+
+def is_sessions(fsm: FSM) -> bool:
+    """Return whether it is certain that ``fsm`` handles sessions, so that its entries need no check."""
+    return hasattr(type(fsm), "_pyraft_has_sessions")
+
+
+def lacks_sessions(fsm: FSM) -> bool:
+    """Return whether it is certain that no ``Sessions`` receives the entries. Only this may stop a server."""
+    may_be_wrapper = bool(unserved_sessions) and not hasattr(type(fsm), "_pyraft_capabilities")
+    return not is_sessions(fsm) and not may_be_wrapper
+
+
+def contains_sessions(fsm: FSM, depth: int = _MAX_WRAPPERS) -> bool:
+    """Return whether ``fsm`` is ``Sessions``, or a wrapper that has one in an attribute.
+
+    A member reports this to the others, which may stop if it is true. An unrelated ``Sessions`` in the same
+    process therefore does not count.
+    """
+    if is_sessions(fsm):
+        return True
+    attributes = list(vars(fsm).values()) if depth else []
+    return any(contains_sessions(value, depth - 1) for value in attributes if isinstance(value, FSM))
