@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 lazy import random
 
 from .._util.addresses import display_name
@@ -15,14 +15,12 @@ from ..messages import AppendEntriesRequest, InstallSnapshotRequest
 from ..observers import LeaderObservation, LeadershipCounter
 from ..runtime.threads import Inbox, Runtime, Task
 from ..runtime.waiters import Waiters
-from ..snapshots.base import SnapshotMeta
 from ..transport.base import IncomingRpc, Transport
 from .apply.fsm_runner import FsmRunner
 from .apply.notifier import Notifier
 from .identity.admission import DirectoryAdmission
 from .identity.foreign_logs import ForeignLogFilter
-from .identity.founding import FoundingPermit
-from .reads.direct import DirectReads
+from .identity.founding import Founding
 from .replication.comparison import OutcomeCheck
 from .rules.election import LogPosition
 from .rules.membership import Configurations
@@ -41,7 +39,7 @@ from .state.loop_bursts import LoopBursts
 from .state.node_state import NodeState, RaftState
 from .state.problems import Problems
 from .state.proposals import ProposalQueue
-lazy from .snapshot.checkpointer import Checkpointer
+lazy from .snapshot.compaction import Compactor
 lazy from .snapshot.snapshotter import Snapshotter
 
 _COMMON_EVENTS = frozenset(
@@ -60,7 +58,7 @@ class NodeContext(NodeServices):
     """A server's shared services plus the main thread's own state. Main thread only, unless noted otherwise."""
 
     snapshots: Snapshotter  # Set by node.py, because the snapshotter needs the context to be constructed.
-    checkpoints: Checkpointer | None = None  # The same object if the state machine is on disk.
+    compactor: Compactor  # Likewise.
 
     def __init__(
         self,
@@ -109,43 +107,28 @@ class NodeContext(NodeServices):
         self.has_duplicate_id = False  # The result of the latest duplicate ID check; see roles/probes.py.
         self.voted_at = 0.0  # When this server last voted for another server.
         self.leadership: Leadership | None = None  # Set while this server is the leader.
-        self.direct_reads: DirectReads | None = None  # Likewise.
         # Returns whether callers on this server, such as watches, are waiting for new entries to be applied.
         # Any thread may replace it. The main thread calls it for every append, so it must not block.
         self.awaits_commit: Callable[[], bool] = bool
         uses_leases = config.lease_reads or state.hard_state.max_lease_s
-        self.lease_grant = LeaseGrant(runtime, state) if uses_leases else None  # See read_lease.py.
+        self.lease_grant = LeaseGrant(runtime, state) if uses_leases else None  # See reads/lease.py.
         # The ID of the last rejected non-member leader, so that it is logged only once.
         self.rejected_leader = ""
         self.passed_to_fsm = 0  # The last index that rpc_handlers.apply_committed has handled.
         self.verified = 0, 0  # The term and the last index of the latest passed consistency check.
-        # Whether this server has been running since its cluster's log held nothing but the first entries.
-        self.is_founder = state.log.last.index == 1
-        self.is_joining = False  # Set before the server starts; see roles/vote_guard.py.
-        self.skips_discovery = True  # Likewise.
-        self.allows_new_cluster = config.allow_new_cluster is not False  # Likewise; see roles/discovery.py.
-        self.permit: FoundingPermit | None = None  # Likewise. None if the server has no data directory.
+        self.founding = Founding(state.log.last.index == 1, config.allow_new_cluster is not False)
         # The ID and address of a leader whose log showed that it belongs to another cluster.
         self.foreign_leader: tuple[str, str] | None = None
         self._diverged: tuple[int, LogPosition] | None = None  # See mark_diverged().
         self._observed_leader: tuple[str, str] | None = None  # The leader last reported to observers.
         self.last_leader: Server | None = None  # The latest leader, unless it has since responded as a voter.
-        self._pending_transfer: _PendingTransfer | None = None
-        self._compacting = False
-        self._total_at_step: int | None = None  # the log's size counter at a compaction step that left more
+        self.pending_transfer = PendingTransfer(notifier)
         self.current_event: Any = None  # The event that the current role is handling.
         # The progress thread sets this once a second, because each request postpones a follower's timer.
         self.is_periodic_work_due = False
         self.is_stop_requested = False  # Set by any thread, before the main thread takes the request.
         fsm.refusal.on_change = lambda: inbox.put(RefusalChanged())
         self._was_refusing = False
-        self._rpc_lock = runtime.lock()
-        self._waiting_rpc_bytes = 0
-
-    @property
-    def may_found(self) -> bool:
-        """Whether this server, if it and its listed peers are empty, founds a cluster without ``pyraft init``."""
-        return self.allows_new_cluster and not self.is_joining
 
     def _transport_problems(self) -> list[str]:
         """Return the problems that the transport reports. May be called from any thread."""
@@ -164,33 +147,32 @@ class NodeContext(NodeServices):
                 self._publish_leader()  # A vote or a heartbeat timeout may have cleared the leader.
             if self.is_periodic_work_due:
                 self._do_periodic_work()
-            transfer = self._pending_transfer
-            until = deadline if transfer is None else min(deadline, transfer.deadline)
+            transfer = self.pending_transfer
+            until = deadline if transfer.future is None else min(deadline, transfer.deadline)
             event = self.inbox.take(until)
             if type(event) not in _COMMON_EVENTS:
                 if isinstance(event, IncomingRpc):
-                    self.release_rpc_bytes(event.size_bytes)
+                    self.rpc_backlog.release(event.size_bytes)
                     if self._reject_foreign_log(event):
                         continue
                 self.current_event = event
                 return event
             if event is None:
-                if transfer is None or until == deadline:
+                if until == deadline:
                     self.metrics.main_woke_late(self.runtime.now() - deadline)
                     self._do_periodic_work()
                     return None
-                self.finish_transfer(_transfer_failed(f"{transfer.target} did not become leader in time"))
+                transfer.finish(_transfer_failed(f"{transfer.target} did not become leader in time"))
             elif isinstance(event, ConfigReloaded):
                 self._reload(event.config)
                 return event
             elif isinstance(event, SnapshotTaken):
                 try:
-                    self._snapshot_taken(event.meta)
+                    self.compactor.on_snapshot_taken(event.meta)
                 finally:
                     event.finish()  # The snapshot is durable even if compaction failed.
             elif isinstance(event, CompactionPending):
-                self._compacting = False
-                self.compact()
+                self.compactor.resume()
             elif isinstance(event, DisputesChanged):
                 self.outcome_check.publish(event.disputes)
             elif isinstance(event, RefusalChanged):
@@ -237,60 +219,11 @@ class NodeContext(NodeServices):
             leadership.config = config
         self.snapshots.reconfigured()
         self.log.info("settings reloaded")
-        self.compact()  # The new settings may retain fewer trailing entries.
-
-    def _snapshot_taken(self, meta: SnapshotMeta) -> None:
-        self.snapshots.record_taken(meta)  # Publish the position before deleting the entries.
-        self.compact()
-
-    def compact(self) -> None:
-        """Delete one batch of the entries that the snapshot covers, keeping the configured trailing entries.
-
-        If more remain, an event schedules the next batch.
-
-        Raises:
-            StorageError: If the log store fails. The server must stop.
-        """
-        if self._compacting:
-            return
-        log = self.state.log
-        upto = max(
-            log.last.index - self.config.trailing_logs, log.sizes.suffix_start(self.config.trailing_bytes) - 1
-        )
-        max_entries = self.runtime.limits.compact_entries
-        upto = self.snapshots.limit_compaction(upto)
-        if self.checkpoints is not None:
-            # Deleting more than was appended since the previous step keeps up with any write rate.
-            appended = 0 if self._total_at_step is None else log.sizes.total - self._total_at_step
-            step = log.sizes.count_within(log.first_index, self.runtime.limits.compact_bytes + appended)
-            max_entries = min(max_entries, step or max_entries)
-        if self.checkpoints is not None:
-            self._compacting = self.checkpoints.compact_step(upto, max_entries)
-        elif log.drop_prefix(upto, max_entries):
-            self._compacting = True
-            self.inbox.put(CompactionPending())
-        self._total_at_step = log.sizes.total if self._compacting else None
+        self.compactor.compact()  # The new settings may retain fewer trailing entries.
 
     def has_failed_to_serve(self, id: str) -> bool:
         """Return whether commands have recently waited in vain while server ``id`` was the leader. Thread-safe."""
         return self.runtime.now() < self.failed_to_serve.get(id, -inf) + 60 * self.config.election_timeout
-
-    def reserve_rpc_bytes(self, size_bytes: int, limit: int) -> bool:
-        """Reserve ``size_bytes`` in the main thread's RPC backlog, and return whether they fit in ``limit``.
-
-        An empty backlog accepts a request of any size. May be called from any thread.
-        """
-        with self._rpc_lock:
-            waiting = self._waiting_rpc_bytes + size_bytes
-            if waiting > limit and self._waiting_rpc_bytes:
-                self.metrics.rejected_rpcs_total += 1
-                return False
-            self._waiting_rpc_bytes = waiting
-            return True
-
-    def release_rpc_bytes(self, size_bytes: int) -> None:
-        with self._rpc_lock:
-            self._waiting_rpc_bytes -= size_bytes
 
     def enter(self, role: RaftState, leader: tuple[str, str] | None = None) -> None:
         """Publish the new role, and replace the known leader with ``leader``."""
@@ -301,7 +234,7 @@ class NodeContext(NodeServices):
         if role is not before:
             self.notifier.observe(role)
         if role is RaftState.LEADER:
-            self.finish_transfer(_transfer_failed(f"{self.id} became leader again"))
+            self.pending_transfer.finish(_transfer_failed(f"{self.id} became leader again"))
         if leader is not None:
             self._redirect_requests(leader, self.state.last_contact)
         self.leadership_changed.notify()
@@ -344,10 +277,10 @@ class NodeContext(NodeServices):
             self._redirect_requests(leader, previous_contact)
             self.log.info("following leader=%s address=%s", *map(display_name, leader))
             self.leadership_changed.notify()
-        transfer = self._pending_transfer
-        if transfer is not None and request.term > transfer.term:
+        transfer = self.pending_transfer
+        if transfer.future is not None and request.term > transfer.term:
             won = leader[0] == transfer.target
-            self.finish_transfer(None if won else _transfer_failed(f"{leader[0]} became leader instead"))
+            transfer.finish(None if won else _transfer_failed(f"{leader[0]} became leader instead"))
 
     def _redirect_requests(self, leader: tuple[str, str], previous_contact: float | None) -> None:
         """Wake the requests that wait for a leader, and end those in flight to a predecessor that fell silent."""
@@ -375,23 +308,6 @@ class NodeContext(NodeServices):
         self._observed_leader = leader = self.state.leader
         self.notifier.observe(LeaderObservation(*(leader or (None, None))))
 
-    def track_transfer(self, future: RaftFuture[None], target: str, term: int, deadline: float) -> None:
-        """Complete ``future`` once the leader of a term after ``term`` is known.
-
-        The transfer succeeds only if that leader is ``target``.
-        """
-        self._pending_transfer = _PendingTransfer(future, target, term, deadline)
-
-    def finish_transfer(self, make_error: Callable[[], RaftError] | None) -> None:
-        """Complete the pending leadership transfer, if any. It succeeds if ``make_error`` is None."""
-        transfer, self._pending_transfer = self._pending_transfer, None
-        if transfer is None:
-            return
-        if make_error is None:
-            self.notifier.resolve(transfer.future)
-        else:
-            self.notifier.fail([transfer.future], make_error)
-
     def current_leader(self) -> str | None:
         """Return the leader's ID if it is this server or made contact within the heartbeat timeout, or None."""
         state = self.state
@@ -418,13 +334,30 @@ class NodeContext(NodeServices):
             self.run_diagnostic("check the bootstrap list", self.problems.warn_if_outgrown)
 
 
-class _PendingTransfer(NamedTuple):
-    """A leadership transfer whose outcome is still unknown after the old leader has stepped down."""
+class PendingTransfer:
+    """A leadership transfer whose outcome is still unknown after this server has stepped down."""
 
-    future: RaftFuture[None]
-    target: str
-    term: int
-    deadline: float
+    def __init__(self, notifier: Notifier) -> None:
+        self._notifier = notifier
+        self.future: RaftFuture[None] | None = None  # None unless a transfer is pending.
+        self.target, self.term, self.deadline = "", 0, inf
+
+    def track(self, future: RaftFuture[None], target: str, term: int, deadline: float) -> None:
+        """Complete ``future`` once the leader of a term after ``term`` is known.
+
+        The transfer succeeds only if that leader is ``target``.
+        """
+        self.future, self.target, self.term, self.deadline = future, target, term, deadline
+
+    def finish(self, make_error: Callable[[], RaftError] | None) -> None:
+        """Complete the pending transfer, if any. It succeeds if ``make_error`` is None."""
+        future, self.future = self.future, None
+        if future is None:
+            return
+        if make_error is None:
+            self._notifier.resolve(future)
+        else:
+            self._notifier.fail([future], make_error)
 
 
 def _transfer_failed(reason: str) -> Callable[[], RaftError]:

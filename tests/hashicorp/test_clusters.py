@@ -18,6 +18,7 @@ from pyraft import (
     Suffrage,
 )
 from pyraft.core.leader.leader import Leader
+from pyraft.core.reads.reader import ReadIndexThread
 from pyraft.core.state.events import PeerMatched, TransferRequested
 from pyraft.futures import RaftFuture
 from pyraft.logstore import InmemStore
@@ -124,7 +125,7 @@ def transfer_target(servers, matches):
     spawned = []
     node.spawn = lambda name, run: spawned.append(name)
     node.snapshots = NO_SNAPSHOTS
-    leader = Leader(node)
+    leader = Leader(node, ReadIndexThread(node))
     leader._start()
     for id, index in matches.items():
         leader._on_matched(PeerMatched(leader._peers.replication(id), index))

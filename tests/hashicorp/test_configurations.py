@@ -13,6 +13,7 @@ from pyraft.configuration import (
     encode_peers,
 )
 from pyraft.core.leader.leader import Leader
+from pyraft.core.reads.reader import ReadIndexThread
 from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.membership import Change, Configurations, MembershipChange, next_configuration
 from pyraft.futures import IndexFuture
@@ -30,7 +31,7 @@ def leading(*names):
     node = server("1", term=2, configuration=voters(*names))
     node.spawn = lambda name, run: None
     node.snapshots = NO_SNAPSHOTS
-    leader = Leader(node)
+    leader = Leader(node, ReadIndexThread(node))
     leader._start()
     return node, leader
 

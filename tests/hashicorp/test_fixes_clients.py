@@ -22,6 +22,7 @@ from pyraft import (
     TransferFailedError,
 )
 from pyraft.core.leader.leader import Leader
+from pyraft.core.reads.reader import ReadIndexThread
 from pyraft.core.reads.rounds import ReadIndexRounds
 from pyraft.core.state.events import PeerMatched, TransferRequested
 from pyraft.core.state.leadership import Leadership
@@ -232,7 +233,7 @@ def test_fix_G3_only_voters_count_toward_verification():
     node = server("1", term=2, configuration=five)
     node.spawn = lambda name, run: None
     node.snapshots = NO_SNAPSHOTS
-    leader = Leader(node)
+    leader = Leader(node, ReadIndexThread(node))
     leader._start()
     answers = []
     leader._reads.verify(answers.append)
@@ -322,7 +323,7 @@ def test_fix_I6_transfer_to_nonvoter_is_rejected_without_disruption():
 def test_fix_I6_transfer_succeeds_only_if_its_target_becomes_leader(winner, succeeds):
     node = server("1", term=2)
     future = RaftFuture(node.runtime)
-    node.track_transfer(future, "s2", term=2, deadline=node.runtime.at + 60)
+    node.pending_transfer.track(future, "s2", term=2, deadline=node.runtime.at + 60)
 
     node.record_leader_contact(append_request(2, leader="s1"))  # not a new leader
     node.record_leader_contact(append_request(4, leader=winner))
@@ -341,7 +342,7 @@ def test_fix_I6_transfer_fails_if_its_target_never_becomes_leader():
     spawned = []
     node.spawn = lambda name, run: spawned.append(name)
     node.snapshots = NO_SNAPSHOTS
-    leader = Leader(node)
+    leader = Leader(node, ReadIndexThread(node))
     leader._start()
     leader._on_matched(PeerMatched(leader._peers.replication("s2"), 2))
     future = RaftFuture(node.runtime)

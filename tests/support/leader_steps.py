@@ -2,6 +2,7 @@
 
 from pyraft.configuration import Configuration
 from pyraft.core.leader.leader import Leader
+from pyraft.core.reads.reader import ReadIndexThread
 from pyraft.core.rules.membership import MembershipChange
 from pyraft.core.state.events import (
     AddressProbed,
@@ -25,7 +26,7 @@ class SteppedLeader:
     def __init__(self, configuration: Configuration = S1_TO_S3, *, is_new: bool = False) -> None:
         """Create the leader. With ``is_new``, its no-op has not been replicated yet."""
         self.node = server("1", term=1, configuration=configuration)
-        self.leader = Leader(self.node)
+        self.leader = Leader(self.node, ReadIndexThread(self.node))
         self._start_replicating = self.leader._peers.start
         self.leader._peers.start = self._meet
         self.is_silent = False  # whether peers added from now on stay silent

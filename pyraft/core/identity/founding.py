@@ -1,4 +1,4 @@
-"""The file through which ``pyraft init`` lets a waiting member found a cluster.
+"""Whether a member may found a cluster, and the file through which ``pyraft init`` lets a waiting member do so.
 
 The member creates the file while it waits, and the command locks it. The permission is the lock, so it ends with the
 command, and no image, copy or start script can leave it behind. While the file is locked, the member writes into it
@@ -22,6 +22,23 @@ JOINING = "a cluster has contacted the member, which is now joining it"
 """The two reasons that mean that a cluster exists. The command compares them, so they must not change."""
 POLL_SECONDS = 0.25
 """The interval at which the member tests the lock."""
+
+
+class Founding:
+    """A server's part in the founding of its cluster. The settings are assigned before the server starts."""
+
+    def __init__(self, is_founder: bool, allows_new_cluster: bool) -> None:
+        # Whether this server has been running since its cluster's log held nothing but the first entries.
+        self.is_founder = is_founder
+        self.is_joining = False  # See roles/vote_guard.py.
+        self.skips_discovery = True  # Likewise.
+        self.allows_new_cluster = allows_new_cluster  # See roles/discovery.py.
+        self.permit: FoundingPermit | None = None  # None if the server has no data directory.
+
+    @property
+    def may_found(self) -> bool:
+        """Whether this server, if it and its listed peers are empty, founds a cluster without ``pyraft init``."""
+        return self.allows_new_cluster and not self.is_joining
 
 
 class FoundingPermit:

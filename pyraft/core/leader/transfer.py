@@ -133,7 +133,7 @@ class LeadershipTransfer:
         if future is None or target is None:
             return
         if self._sent_timeout_now:
-            self._node.track_transfer(future, target.id, self._term, self._deadline)
+            self._node.pending_transfer.track(future, target.id, self._term, self._deadline)
         else:
             self._fail("this server lost leadership before the target caught up")
         self._clear()

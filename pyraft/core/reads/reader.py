@@ -86,6 +86,7 @@ class ReadIndexThread:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
+        self.direct_reads: DirectReads | None = None  # The main thread sets this while the server leads.
         self._inbox: Inbox = node.runtime.inbox(f"{node.id}-read")
         self._calls: Inbox = node.runtime.inbox(f"{node.id}-call")
         self._waiting: list[_Read] = []  # Reads waiting for the next round.
@@ -109,7 +110,7 @@ class ReadIndexThread:
         if node.fsm.refusal.is_active:  # The caller need not wait for a leader to learn that.
             node.notifier.fail([future], node.fsm.refusal.error)
             return
-        direct = node.direct_reads
+        direct = self.direct_reads
         # Direct rounds ignore the deadlines of reads, and may hold a read for up to two rounds.
         if (
             direct is None
@@ -129,12 +130,12 @@ class ReadIndexThread:
     def submit_remote(self, rpc: IncomingRpc) -> bool:
         """Try to serve a follower's ReadIndex request directly. Return False if the main thread must do it."""
         node = self._node
-        direct = node.direct_reads
+        direct = self.direct_reads
         if direct is None or node.config.lease_reads:
             return False
 
         def fall_back() -> None:
-            if node.reserve_rpc_bytes(rpc.size_bytes, node.runtime.limits.waiting_rpc_bytes):
+            if node.rpc_backlog.reserve(rpc.size_bytes):
                 node.inbox.put(rpc)
             else:
                 rpc.respond(TransportError(f"{node.id} is busy: its backlog of requests is full"))

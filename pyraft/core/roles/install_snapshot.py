@@ -205,4 +205,4 @@ def _install(node: NodeContext, meta: SnapshotMeta) -> None:
     node.snapshots.received.keep(meta)
     node.fsm.restore(meta, node.snapshots.opener(meta))
     finish_catch_up(node)
-    node.compact()
+    node.compactor.compact()

@@ -26,8 +26,8 @@ def must_screen(node: NodeContext, request: RequestVoteRequest | RequestPreVoteR
     is_empty = is_unadmitted(node.id, state.generations.by_id, state.log.last)
     hard_state = state.hard_state
     catch_up = hard_state.catch_up
-    if not node.is_joining:
-        if not node.skips_discovery if catch_up is None else not catch_up.is_joining:
+    if not node.founding.is_joining:
+        if not node.founding.skips_discovery if catch_up is None else not catch_up.is_joining:
             return False  # It is in discovery, has founded the cluster, or grants no vote at all.
         if may_be_first_leader(hard_state, request.header.id, request.last_log_index):
             return False
@@ -60,7 +60,9 @@ def _objection(node: NodeContext, request: RequestVoteRequest | RequestPreVoteRe
     except RaftError as error:
         # hashicorp/raft adds a voter before it has caught up, and may need its vote at once. It sends no lineage.
         is_go = isinstance(error, UnsupportedProtocolError) and not request.lineage
-        return None if is_go and not node.is_joining else f"{candidate.id} did not report its voters: {error}"
+        if is_go and not node.founding.is_joining:
+            return None
+        return f"{candidate.id} did not report its voters: {error}"
     if isinstance(response, StandingResponse) and is_only_other_voter(
         response.configuration, candidate.id, node.id
     ):

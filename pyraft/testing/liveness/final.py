@@ -310,7 +310,7 @@ class QuiescenceCheck:
         log, chunks = context.state.log, context.state.log._recent
         counters = {
             "bytes of queued commands": context.proposals.waiting_bytes,
-            "bytes of queued requests": context._waiting_rpc_bytes,
+            "bytes of queued requests": context.rpc_backlog.size,
             "awaited entries": len(context.fsm.waits.awaited),
             "excess entries in memory": log._recent_count - sum([len(chunk.logs) for chunk in chunks]),
             "excess bytes of entries in memory": log._recent_size - sum([chunk.size for chunk in chunks]),

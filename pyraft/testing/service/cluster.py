@@ -114,7 +114,7 @@ class ServiceCluster(SimCluster):
         is_foreign = self.checker.foreign_logs.is_foreign(server.id)
         if is_new and server.is_up and server.raft is not None and not is_foreign:
             if self._is_upgraded:
-                server.raft._node.context.is_founder = False
+                server.raft._node.context.founding.is_founder = False
             self._frontends[server.id] = Frontend(self.scheduler, server)
 
     # -- final checks ------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ def raft(request):
     with Cluster(request.param) as cluster:
         raft = cluster.start().leader().raft
         raft.read_index().result(WAIT_TIMEOUT)
-        channels = raft._node.context.direct_reads._channels
+        channels = raft._node.reader.direct_reads._channels
         eventually(
             lambda: sum(channel.is_prompt for channel in list(channels.values())) == len(request.param) - 1,
             "the pipelines for direct rounds are usable",

@@ -141,7 +141,7 @@ NO_NEW_CLUSTER = Suite(
         ),
         (
             "joining-server-founds-cluster",
-            "core/context.py",
+            "core/identity/founding.py",
             "self.allows_new_cluster and not self.is_joining",
             "self.allows_new_cluster",
         ),

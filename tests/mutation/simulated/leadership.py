@@ -61,7 +61,7 @@ MUTANTS = [
     Mutant(
         "transfer-deadline-ignored",
         "core/context.py",
-        "            until = deadline if transfer is None else min(deadline, transfer.deadline)\n",
+        "            until = deadline if transfer.future is None else min(deadline, transfer.deadline)\n",
         "            until = deadline\n",
         "the main thread sleeps past the deadline of a leadership transfer",
     ),

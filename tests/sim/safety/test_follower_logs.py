@@ -156,7 +156,7 @@ def test_new_server_screens_candidates_until_it_has_an_entry_of_the_leaders_term
 @pytest.mark.parametrize("is_joining", [False, True])
 def test_empty_server_without_a_list_screens_all_but_a_first_leader(is_joining):
     node = server(configuration=Configuration(), term=2, voted_for="s2")
-    node.is_joining = is_joining
+    node.founding.is_joining = is_joining
     assert must_screen(node, vote_request(3, (2, 2), "s3"))
     assert must_screen(node, vote_request(3, (1, 1), "s3")) == is_joining
     assert must_screen(node, vote_request(3, (9, 2), "s2")) == is_joining
@@ -176,7 +176,7 @@ def test_only_a_go_candidate_may_leave_its_voters_unreported(error, lineage, is_
         raise error("no report")
 
     node, admitted, responses = server(configuration=Configuration()), [], []
-    node.is_joining, node.ask_standing = is_joining, ask_standing
+    node.founding.is_joining, node.ask_standing = is_joining, ask_standing
     rpc = IncomingRpc(replace(vote_request(3, (2, 2)), lineage=lineage), responses.append)
     screen_candidate(node, rpc, admitted.append)
     assert (len(admitted), len(responses)) == (is_admitted, not is_admitted)

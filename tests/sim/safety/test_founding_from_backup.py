@@ -41,7 +41,7 @@ class Replacement(Disaster):
         raft, members = Raft.__new__(Raft), voters(self.members)
         asked = members if is_empty(*parts[2:5]) else None
         raft._set_up(*parts, runtime, asked, state_directory=state_directory)
-        raft._node.initial_configuration, raft._node.context.allows_new_cluster = members, False
+        raft._node.initial_configuration, raft._node.context.founding.allows_new_cluster = members, False
         return raft
 
     def found(self, machine):

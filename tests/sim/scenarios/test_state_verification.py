@@ -238,7 +238,7 @@ def test_a_marker_is_not_hashed_again_after_a_restart():
 def test_a_member_that_is_behind_is_unchecked_with_advice_on_the_timeout():
     with start(config=Config(heartbeat_timeout=2, election_timeout=2)) as cluster:
         leader, behind, _ = roles(cluster)
-        behind.raft._node.context.reserve_rpc_bytes = lambda *sizes: False
+        behind.raft._node.context.rpc_backlog.reserve = lambda size: False
 
         reason = leader.raft.verify_state(1).result(2).unchecked[behind.id]
 
@@ -251,14 +251,14 @@ def test_a_member_that_skips_the_marker_by_a_snapshot_is_unchecked():
         leader, behind, _ = roles(cluster)
         cluster.use_limits(Limits(recent_entries=1, chunk_entries=1))
         # Only the requests of the verification reach the follower until the marker has been compacted.
-        behind.raft._node.context.reserve_rpc_bytes = lambda *sizes: False
+        behind.raft._node.context.rpc_backlog.reserve = lambda size: False
         future = leader.raft.verify_state(30)
         cluster.run_until(lambda: leader.fsm.captures)
         for _ in range(2):
             write(cluster)
             leader.raft.snapshot().result(5)
         cluster.run(5)
-        del behind.raft._node.context.reserve_rpc_bytes
+        del behind.raft._node.context.rpc_backlog.reserve
 
         result = future.result(30)
 

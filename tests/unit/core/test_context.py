@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft.core.rules.election import LogPosition
+from pyraft.core.snapshot.compaction import Compactor
 from pyraft.core.state.events import ConfigReloaded
 from pyraft.errors import RaftError
 from pyraft.futures import RaftFuture
@@ -28,7 +29,7 @@ def test_transfer_times_out_when_target_does_not_become_leader():
     node, deadlines = server("1", term=3), []
     node.inbox = SimpleNamespace(take=deadlines.append)  # no events arrive
     transfer = RaftFuture(node.runtime)
-    node.track_transfer(transfer, "s2", 3, deadline=1010.0)
+    node.pending_transfer.track(transfer, "s2", 3, deadline=1010.0)
 
     assert node.next_event(1020.0) is None  # the role's own deadline is later
 
@@ -42,8 +43,9 @@ def test_transfer_times_out_when_target_does_not_become_leader():
 def test_lowering_trailing_logs_compacts_without_new_snapshot():
     node = server("1111111111", term=1, trailing_logs=100)
     node.snapshots = SimpleNamespace(reconfigured=lambda: None, limit_compaction=lambda upto: upto)
+    node.compactor = Compactor(node, node.snapshots, None)
     node.state.log.snapshot = LogPosition(1, 8)
-    node.compact()
+    node.compactor.compact()
     assert node.state.log.first_index == 1
 
     node.inbox.put(ConfigReloaded(replace(node.config, trailing_logs=4)))

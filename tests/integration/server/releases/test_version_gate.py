@@ -117,7 +117,7 @@ def test_first_call_through_raft_apply_runs_if_the_version_does_not_rise(obstacl
         elif obstacle == "member down":
             cluster.crash(other)
         else:
-            cluster.leader().raft._node.context.is_founder = False
+            cluster.leader().raft._node.context.founding.is_founder = False
 
         sim.wait(caller.raft.apply(encode_call(InMemory.touch), timeout=10, forward=True))
         assert max(versions(sim)) < MAX_VERSION

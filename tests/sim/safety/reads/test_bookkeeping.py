@@ -28,7 +28,7 @@ def test_completed_reads_and_idle_rounds_are_forgotten(script):
 
 def test_removed_peer_is_forgotten(script):
     cluster = script(2)
-    direct = cluster["n1"]._node.context.direct_reads
+    direct = cluster["n1"]._node.reader.direct_reads
     assert direct._probe_at
     cluster["n1"].remove_server("n2").result(TIMEOUT)
     cluster.run_until(lambda: not direct._probe_at and not direct._channels, 5 * TIMEOUT)

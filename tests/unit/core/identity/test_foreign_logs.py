@@ -35,12 +35,12 @@ def test_leader_conflicting_with_committed_entry_is_rejected_as_foreign(snapshot
 
 def test_rejected_request_releases_inbox_capacity():
     node, answers = follower("112233", 6, term=3), []
-    assert node.reserve_rpc_bytes(10, limit=10)
+    assert node.rpc_backlog.reserve(10)
     node.inbox.put(IncomingRpc(append_request(4, (4, 4)), answers.append, size_bytes=10))
 
     assert node.next_event(0) is None  # The inbox reads the machine's clock, which may be behind the test's.
     assert answers[0].foreign
-    assert node.reserve_rpc_bytes(10, limit=10)
+    assert node.rpc_backlog.size == 0
 
 
 def test_stale_leader_and_uncommitted_conflicts_are_not_foreign():
