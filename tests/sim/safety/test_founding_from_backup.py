@@ -127,6 +127,9 @@ def test_calls_on_all_voters_at_once_found_one_cluster(tmp_path, seed):
     def story(world):
         world.lose_all()
         world.start(*world.members)
+        world.scheduler.sleep(2)  # Each voter has now found the others empty.
+        for machine in world.members:
+            machine.disk.conditions.commit_time = 0.05
         successes = []
 
         def operate(machine):
