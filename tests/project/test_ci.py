@@ -95,7 +95,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
         ("make demo", "check"),
         ("make * check", "check"),
         ("make test *", "quick"),
-        ("python * uwsgi", "slow"),
+        ("python * pyuwsgi", "slow"),
         ("make test-slow *", "slow"),
         ("make test-sqlite *", "sqlite"),
         ("make simulate*", "simulator"),

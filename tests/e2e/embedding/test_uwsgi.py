@@ -15,9 +15,7 @@ UWSGI = shutil.which("uwsgi", path=os.path.dirname(sys.executable))  # It must b
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(
-        UWSGI is None, reason="uWSGI is not installed: pip install uwsgi (needs a C compiler)"
-    ),
+    pytest.mark.skipif(UWSGI is None, reason="uWSGI is not installed: pip install pyuwsgi"),
 ]
 
 EMBED = 'pyraft.embed("data", id="n1", members={"n1": os.environ["MEMBER"]}, timeout=40, linger=0)'
