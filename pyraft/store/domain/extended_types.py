@@ -6,12 +6,12 @@ The encoded forms are stored and compared between members, so they must never ch
 
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
-from pathlib import PosixPath, PurePosixPath, PureWindowsPath
+from pathlib import PosixPath, PurePath, PurePosixPath, PureWindowsPath
 from typing import Any
 
 from .._encoding.codec import pack
@@ -19,7 +19,8 @@ from .losses import note_newer_format
 from .values import BuiltInCodec, TypeTable
 
 _FACTORIES: dict[str | None, Any] = {None: None} | {
-    kind.__name__: kind for kind in (list, dict, set, bool, int, float, str, Decimal, Counter, deque)
+    kind.__name__: kind
+    for kind in (list, dict, set, tuple, bool, int, float, str, bytes, Decimal, Fraction, Counter, deque)
 }
 _ADDRESSES = IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 _TEXTS: list[Any] = [PosixPath, PurePosixPath, PureWindowsPath, *_ADDRESSES]
@@ -53,6 +54,16 @@ EXTENDED_NAMES = {kind: f"({kind.__name__})" for kind in _CODECS}
 """The stored name of each type. No class of an application has such a name."""
 
 _PACKED_TAG = re.compile(b"|".join(re.escape(b"\x81" + pack(f"${name}")) for name in EXTENDED_NAMES.values()))
+
+
+def needs_typed_call(parameters: Iterable[type], results: Iterable[type]) -> bool:
+    """Return whether a plain call would alter an argument, or fail to send a result, of these annotated types.
+
+    A plain call has always returned a mapping as a dict, and it must keep doing so beside the previous release.
+    """
+    return any(kind in (Counter, OrderedDict, defaultdict) for kind in parameters) or any(
+        issubclass(kind, (deque, Fraction, PurePath, re.Pattern, *_ADDRESSES)) for kind in results
+    )
 
 
 def has_extended_types(packed: bytes) -> bool:

@@ -14,6 +14,7 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, Log, Replicated, Sessions, command, query
 from pyraft.store import encode_call, encode_migration, extensions
 from pyraft.store._sessions.dispatch import required_version
+from pyraft.store.domain.calls import is_typed
 from pyraft.store.domain.execution import run_query
 from pyraft.store.versions import BASELINE, EXTENDED_TYPES, raise_version
 from tests.support.class_shapes import ODD_TYPES, define, steps, used
@@ -84,6 +85,37 @@ def test_value_is_an_argument_a_result_and_a_part_of_the_state(value):
     assert repr(restarted(shop).rows[0].value) == repr(value)
     assert run_query(shop, encode_call(Box.last))[1] == 0
     assert required_version(shop, data) == EXTENDED_TYPES
+
+
+def test_annotation_is_enough_in_a_class_that_declares_no_types():
+    class Carts(Replicated):
+        def __init__(self):
+            self.carts, self.owed = {}, defaultdict(Fraction)
+
+        @command
+        def add(self, id, items: Counter[str]):
+            self.carts.setdefault(id, type(items)()).update(items)
+            return self.carts[id]["tea"]
+
+        @command
+        def share(self, id) -> Fraction:
+            self.owed[id] += Fraction(1, 3)
+            return self.owed[id]
+
+        @query
+        def cart(self, id) -> Counter[str]:
+            return self.carts[id]
+
+    carts = Carts()
+    calls = [encode_call(Carts.add, "a", Counter(tea=count)) for count in (2, 3)]
+    calls.append(encode_call(Carts.share, "a"))
+
+    assert [carts.apply(Log(index, 1, data=data)) for index, data in enumerate(calls, 1)] == [
+        2,
+        5,
+        Fraction(1, 3),
+    ]
+    assert not is_typed(encode_call(Carts.cart, "a"))  # The previous release answers only that form.
 
 
 def test_text_that_looks_like_a_stored_type_needs_no_version():
