@@ -29,7 +29,7 @@ from pyraft.testing.conformance import report
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.sim.conformance.check_modules import set_in_all
 
-EMPTY = {"int": 0, "str": "", "RpcHeader": RpcHeader(), "Configuration": Configuration()}
+EMPTY = {int: 0, str: "", RpcHeader: RpcHeader(), Configuration: Configuration()}
 
 
 @cache
