@@ -43,24 +43,18 @@ class Supervisor:
 
     def start(self) -> None:
         """Start the long-running background threads."""
-        context = self._context
-        name = f"pyraft-{context.id}"
-        self._notify_task = self._runtime.spawn(
-            f"{name}-notify", self._guarded("notify", context.notifier.run)
-        )
-        self._fsm_task = self._runtime.spawn(f"{name}-fsm", self._guarded("fsm", context.fsm.run))
-        self._tasks = [self._runtime.spawn(f"{name}-read", self._guarded("read", self._reader.run))]
-        self._tasks.append(self._runtime.spawn(f"{name}-call", self._guarded("call", self._reader.run_calls)))
+        self._notify_task = self._start_thread("notify", self._context.notifier.run)
+        self._fsm_task = self._start_thread("fsm", self._context.fsm.run)
+        self._tasks = [self._start_thread("read", self._reader.run)]
+        self._tasks.append(self._start_thread("call", self._reader.run_calls))
         if self._directory_monitor is not None:
-            self._tasks.append(
-                self._runtime.spawn(f"{name}-disk", self._guarded("disk", self._directory_monitor.run))
-            )
-        self._snap_task = self._runtime.spawn(f"{name}-snap", self._guarded("snap", self._snapshotter.run))
+            self._tasks.append(self._start_thread("disk", self._directory_monitor.run))
+        self._snap_task = self._start_thread("snap", self._snapshotter.run)
 
     def spawn(self, name: str, run: Callable[[], None]) -> Task:
         """Start an additional supervised thread. Main thread only."""
         self._tasks = [task for task in self._tasks if not task.join(0)]
-        task = self._runtime.spawn(f"pyraft-{self._context.id}-{name}", self._guarded(name, run))
+        task = self._start_thread(name, run)
         self._tasks.append(task)
         return task
 
@@ -80,12 +74,11 @@ class Supervisor:
             A description of a thread that is stuck in user code, or None.
         """
         context = self._context
-        stuck = self._join_user_threads(context.config.shutdown_grace if grace is None else grace)
+        grace = context.config.shutdown_grace if grace is None else grace
+        stuck = self._join_user_threads(grace)
         self._snapshotter.received.release()
         if context.fsm.disk is not None:
-            stuck = self._close_state(
-                context.fsm.disk, stuck, context.config.shutdown_grace if grace is None else grace
-            )
+            stuck = self._close_state(context.fsm.disk, stuck, grace)
         for task in self._tasks:
             if not task.join(context.config.election_timeout * 2 + 5):
                 extra = {"stuck_thread": task.name}
@@ -109,8 +102,8 @@ class Supervisor:
             return stuck
         return stuck or _describe_stuck(task, "OnDiskFSM.close", grace)
 
-    def _guarded(self, name: str, run: Callable[[], None]) -> Callable[[], None]:
-        """Wrap ``run`` so that any exception is logged and stops the server."""
+    def _start_thread(self, name: str, run: Callable[[], None]) -> Task:
+        """Start a thread for ``run``, in which any exception is logged and stops the server."""
 
         def guarded() -> None:
             try:
@@ -128,7 +121,7 @@ class Supervisor:
                 failure.__cause__ = error
                 self._context.inbox.put(NodeFailed(failure))
 
-        return guarded
+        return self._runtime.spawn(f"pyraft-{self._context.id}-{name}", guarded)
 
     def _join_user_threads(self, grace: float) -> str | None:
         """Wait for the threads that run user code, and return a description of the first stuck one, or None."""

@@ -27,7 +27,7 @@ def hold_next_verdict(server):
 
 
 def install_snapshot(cluster, server):
-    server.raft._node.coordinator.verifications._start = lambda *_, **__: None  # A new run would acquit it.
+    server.raft._node.verifications._start = lambda *_, **__: None  # A new run would acquit it.
     leader = cluster.leader().raft
     taken = leader.snapshot()
     leader.restore(taken.result(5), taken.open()).result(10)
@@ -106,7 +106,7 @@ def test_hash_from_before_the_changed_outcome_convicts_nobody():
         cluster.crash(edited)
         cluster.make_fsm = Rehashed
         cluster.restart(edited)
-        edited.raft._node.coordinator.verifications._start = lambda *_, **__: None
+        edited.raft._node.verifications._start = lambda *_, **__: None
         cluster.heal()
         cluster.run_until(lambda: edited.raft.status().changed_replay)
 

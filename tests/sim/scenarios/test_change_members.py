@@ -45,7 +45,7 @@ def run_older_version(server):
         text = f"the server at {server.address} is {server.id}, not {request.to!r}"
         rpc.respond(AskResponse(raft._node.context.header, refusal=text))
 
-    raft._node.coordinator.channel.rpc.receive = reject
+    raft._node.members_channel.rpc.receive = reject
 
 
 @pytest.mark.parametrize("caller", [0, 1, 2], ids=["leader", "follower", "other follower"])
