@@ -170,7 +170,7 @@ MUTANTS = [
     Mutant(
         "inline-send-leaves-replicator-asleep",
         "core/leader/append.py",
-        "elif started_at < replicator.follows_up_from:",
+        'elif when == "later":',
         "elif False:",
         "§5.3: followers must learn the commit index even if no further command arrives",
         threads=True,

@@ -475,13 +475,11 @@ def stage(replicator, *data):
     before = log.last
     logs = [Log(before.index + 1 + number, 1, data=each) for number, each in enumerate(data)]
     size = log.stage(logs)
-    now = replicator._runtime.now()
-    is_sent = replicator.try_send_inline(logs, size, before, now)
-    if not is_sent:
+    when = replicator.try_send_inline(logs, size, before, replicator._runtime.now())
+    if when == "now":
         replicator.notify()
-    later = is_sent and now < replicator.follows_up_from
     log.write_staged()
-    return later
+    return when == "later"
 
 
 @pytest.fixture
@@ -608,7 +606,7 @@ def test_inline_send_to_long_idle_replicator_requests_wakeup(parked):
     eventually(lambda: stream.sent[-1].leader_commit_index == 3, "the commit index is sent")
     stream.answer()
     eventually(
-        lambda: replicator._token._free and replicator.follows_up_from > replicator._runtime.now() + 0.5,
+        lambda: replicator._token._free and replicator._follows_up_from > replicator._runtime.now() + 0.5,
         "the replicator is idle",
     )
 
@@ -639,7 +637,7 @@ def idle():
 @pytest.mark.parametrize("wakes_at", [0.0, inf])
 def test_awaited_commit_is_sent_inline_once_and_wakes_only_a_long_idle_replicator(idle, wakes_at):
     replicator, stream, _ = idle
-    replicator.follows_up_from = wakes_at
+    replicator._follows_up_from = wakes_at
     replicator.expedite_commit(3)
     replicator.expedite_commit(3)
     stage(replicator, b"x")
