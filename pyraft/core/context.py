@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import Any, Protocol
+from typing import Any
 lazy import random
 
 from .._util.addresses import display_name
@@ -47,11 +47,8 @@ _COMMON_EVENTS = frozenset(
 )
 """The types of the events that ``next_event`` handles for every role. None is the timer."""
 
-
-class Spawn(Protocol):
-    """A function that starts a supervised thread. If the thread fails, the server stops."""
-
-    def __call__(self, name: str, run: Callable[[], None]) -> Task: ...
+type Spawn = Callable[[str, Callable[[], None]], Task]
+"""A function that starts a supervised thread with the given name. If the thread fails, the server stops."""
 
 
 class NodeContext(NodeServices):
