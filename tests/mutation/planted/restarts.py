@@ -21,7 +21,7 @@ RETRIES = Suite(
         ),
         (
             "retry-failed-snapshot-counts-as-taken",
-            "core/snapshot/snapshotter.py",
+            "core/snapshot/memory_snapshotter.py",
             "        captured = self._capture(newer_than)\n",
             "        captured = self._capture(newer_than)\n        self._taken = captured.index\n",
         ),

@@ -83,7 +83,7 @@ SNAPSHOTS = Suite(
         ),
         (
             "late-request-gets-running-snapshot",
-            "core/snapshot/snapshotter.py",
+            "core/snapshot/memory_snapshotter.py",
             "        futures, self._served = self._served, []\n",
             "        futures, self._served = self._served + self._drain_requests(), []\n",
         ),

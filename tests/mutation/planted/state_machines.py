@@ -222,7 +222,7 @@ REPLAY = Suite(
         ),
         (
             "changed-replay-is-snapshotted",
-            "core/snapshot/snapshotter.py",
+            "core/snapshot/memory_snapshotter.py",
             "store = self._scratch_store()",
             "pass",
         ),

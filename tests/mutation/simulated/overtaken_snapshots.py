@@ -12,14 +12,14 @@ MUTANTS = [
     ),
     Mutant(
         "overtaken-local-snapshot-ends-schedule",
-        "core/snapshot/snapshotter.py",
+        "core/snapshot/memory_snapshotter.py",
         "any(other.index >= meta.index for other in kept)",
         "any(other.id == meta.id for other in kept)",
         "a store that drops a snapshot in favor of newer ones does not discard all snapshots",
     ),
     Mutant(
         "overtaken-local-snapshot-unresolved",
-        "core/snapshot/snapshotter.py",
+        "core/snapshot/memory_snapshotter.py",
         "        else:\n            finish()\n",
         "",
         "the caller of snapshot() needs a response even if newer snapshots have displaced its own",

@@ -34,7 +34,7 @@ MUTANTS = [
     ),
     Mutant(
         "snapshot-recorded-before-durable",
-        "core/snapshot/snapshotter.py",
+        "core/snapshot/memory_snapshotter.py",
         "        started_at = self._node.runtime.now()\n        with self._persisting():\n",
         "        self._node.inbox.put(SnapshotTaken(captured, lambda: None))  # type: ignore[arg-type]\n"
         "        started_at = self._node.runtime.now()\n"
@@ -183,7 +183,7 @@ MUTANTS = [
     ),
     Mutant(
         "unreadable-snapshot-not-replaced",
-        "core/snapshot/snapshotter.py",
+        "core/snapshot/memory_snapshotter.py",
         "self._take_for_all(newer_than=0)",
         "self._take_for_all(self._newest)",
         "an idle leader does not replace its unreadable snapshot, so a returning server cannot catch up",

@@ -1,0 +1,208 @@
+"""The snapshot thread of a server whose state machine is in memory. Each snapshot is a full copy in the store."""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import BinaryIO
+
+from ...errors import NothingNewToSnapshotError, RaftError, RaftShutdownError
+from ...snapshots.base import SnapshotMeta, SnapshotStore
+from ..apply.events import Capture, CapturedState
+from ..apply.persist import lineage_of, release, write_snapshot
+from ..services import NodeServices
+from ..state.events import SnapshotTaken
+from ..state.leadership import PeerReplication
+from .schedule import has_past_to_keep
+from .snapshotter import Snapshotter
+from .startup import list_snapshots
+
+
+class MemorySnapshotter(Snapshotter):
+    """The snapshot thread and its inbox, for a state machine in memory."""
+
+    def __init__(
+        self,
+        node: NodeServices,
+        store: SnapshotStore,
+        log_directory: object,
+        scratch_store: Callable[[], SnapshotStore] | None,
+    ) -> None:
+        super().__init__(node, store, log_directory)
+        self._scratch_store = scratch_store
+        self._is_needed = False  # whether the snapshot in progress must be stored even after a changed replay
+
+    # -- called from other threads --
+
+    def _open_for_peer(self, replication: PeerReplication) -> tuple[SnapshotMeta, BinaryIO]:
+        # Keep the log before opening the snapshot, because the store may first verify the entire file.
+        return self.open_newest(before_open=partial(self._retention.add, replication))
+
+    def _open_again(self, meta: SnapshotMeta, source: BinaryIO) -> BinaryIO:
+        return self._store.open(meta.id)[1]
+
+    def take_last(self, file_checks: Iterable[Callable[[], object]]) -> bool:
+        """Store the final state if it has a past to keep, and return whether it did. FSM thread only, at its end.
+
+        Raises:
+            RaftError: The snapshot has failed, or one of ``file_checks`` has.
+        """
+        node, fsm = self._node, self._node.fsm
+        if (
+            not has_past_to_keep(node)
+            or fsm.refusal.is_active
+            or fsm.replay.forbids_snapshot(fsm.applied.index)
+        ):
+            return False
+        if fsm.applied.index <= self._newest:
+            return False
+        # A snapshot at the path of a deleted directory would corrupt the next one there.
+        for check in file_checks:
+            check()
+
+        def before_write(size: int) -> None:
+            if fsm.status.is_interrupted:
+                raise node.shut_down_error()
+
+        results: list[CapturedState | RaftError] = []
+        fsm.snapshots.capture(Capture(0, results.append, True))
+        if isinstance(captured := results[0], RaftError):
+            raise captured
+        lineage = lineage_of(captured, node.state.log.checksum)
+        write_snapshot(self._store, captured, node.transport, lineage, before_write, fsm.user_code)
+        return True
+
+    # -- snapshot thread --
+
+    def _tidy_up(self) -> float:
+        return self._retry_compaction()
+
+    def _is_due(self, check_at: float, has_timed_out: bool) -> bool:
+        return has_timed_out
+
+    def _replace_unreadable(self) -> None:
+        self._is_needed = True
+        self._take_for_all(newer_than=0)  # the existing snapshot is unusable
+        self._is_needed = False
+
+    def _check_schedule(self) -> None:
+        self._schedule.check_disks()
+        if self._unlisted is not None:
+            if not self.has_remote_store:  # A local store is never late, so it discards snapshots.
+                return
+            self._publish_if_listed(self._unlisted)
+        # Count from an unlisted snapshot too, or a store that discards snapshots would get one at every check.
+        latest = max(self._newest, self._unlisted.index if self._unlisted else 0)
+        if self._schedule.is_due(latest):
+            self._take_for_all(self._newest)
+            self.on_applied()  # the log may have grown in the meantime
+        else:
+            self._schedule.reset_threshold(latest)
+
+    def _publish_if_listed(self, meta: SnapshotMeta) -> None:
+        """Allow compaction up to ``meta`` if the store lists it by now. Its client may cache listings."""
+        with suppress(RaftError):  # The next check asks again.
+            if self._is_kept(meta):
+                self._taken = max(self._taken, meta.index)
+                self._publish(meta)
+
+    def _take_for_all(self, newer_than: int) -> None:
+        """If nothing has been applied since the newest snapshot, the requests resolve to that snapshot."""
+        before, is_early = self._newest, self._node.fsm.applied.index < self._node.fsm.replay.end
+        try:
+            try:
+                self._take(newer_than)
+            except NothingNewToSnapshotError:
+                if self._served and not self._resolve_with_newest(newer_than):
+                    self._take(0)
+        except RaftError as error:
+            self._report(error)
+            was_requested = bool(self._served)
+            self._fail_served(error)
+            if not was_requested and not isinstance(error, NothingNewToSnapshotError | RaftShutdownError):
+                self._node.log.error("failed to take a snapshot: %s", error)
+        self._schedule.record_attempt(self._newest, self._newest > before, is_early)
+
+    def _resolve_with_newest(self, newest: int) -> bool:
+        """Resolve the waiting futures with the snapshot at ``newest``, or return False if unreadable."""
+        for meta in list_snapshots(self._store):
+            if meta.index == newest:
+                with suppress(Exception):  # a user-provided store may raise anything
+                    self._store.open(meta.id)[1].close()
+                    self._report(None)
+                    self._finisher(meta)()
+                    return True
+        return False
+
+    def _take(self, newer_than: int) -> None:
+        """Capture and persist the state, and let the main thread compact the log.
+
+        Raises:
+            NothingNewToSnapshotError: If nothing has been applied since ``newer_than``.
+            SnapshotFailedError: If the FSM failed. No snapshot is stored.
+            StorageError: If the snapshot store failed. The log is not compacted.
+        """
+        # Collect the requests before the capture. A later request may follow a write that this snapshot does
+        # not contain.
+        self._served += self._drain_requests()
+        captured = self._capture(newer_than)
+        store = self._store
+        is_needed = self._is_needed and not self._node.fsm.refusal.is_active  # No peer gets a wrong state.
+        if self._scratch_store and not is_needed and self._node.fsm.replay.forbids_snapshot(captured.index):
+            if not self._served:
+                release(captured)
+                return
+            store = self._scratch_store()
+        started_at = self._node.runtime.now()
+        with self._persisting():
+            meta = write_snapshot(
+                store,
+                captured,
+                self._node.transport,
+                lineage_of(captured, self._node.state.log.checksum),
+                self._before_write,
+                self._user_code,
+            )
+        if store is not self._store:
+            self._report(None)
+            self._finisher(meta, lambda: store.open(meta.id)[1])()
+            return
+        elapsed = self._node.runtime.now() - started_at
+        self._node.metrics.snapshot_seconds.add(elapsed)
+        self._node.log.info(
+            "snapshot taken id=%s index=%d bytes=%d took_s=%.3f", meta.id, meta.index, meta.size, elapsed
+        )
+        # Check this first: if it raises, the futures must still be in the list so that they are failed.
+        is_kept = self._is_kept(meta)
+        if self._unlisted is not None and self.has_remote_store:
+            self._node.log.warning(
+                "the snapshot store does not list snapshot %s, so the log is not compacted until it does",
+                meta.id,
+            )
+        self._report(None)
+        finish = self._finisher(meta)
+        if is_kept:
+            self._taken = max(self._taken, meta.index)
+            self._node.inbox.put(SnapshotTaken(meta, finish))
+        else:
+            finish()
+
+    def _finisher(
+        self, meta: SnapshotMeta, opener: Callable[[], BinaryIO] | None = None
+    ) -> Callable[[], None]:
+        """Take over the waiting futures, and return a function that resolves them with ``meta``."""
+        futures, self._served = self._served, []
+
+        def finish() -> None:
+            for future in futures:
+                future.opener = opener or self.opener(meta)
+                self._node.notifier.resolve(future, meta)
+
+        return finish
+
+    def _is_kept(self, meta: SnapshotMeta) -> bool:
+        """Return whether the store has retained the snapshot. The log may be compacted only if it has."""
+        kept = list_snapshots(self._store)
+        # A newer snapshot from a leader may have displaced it, which does not mean that the store discards
+        # snapshots.
+        self._unlisted = None if any(other.index >= meta.index for other in kept) else meta
+        return any(other.id == meta.id for other in kept)
