@@ -7,19 +7,16 @@ their locals. Each method therefore clears its locals before it returns.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ..._fsm.capabilities import Capabilities
 from ...fsm import BatchingFSM
 from ...log import COMMAND, Log, LogType
 from ...runtime.threads import Runtime
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
-from .applied import AppliedState
 from .disk_fsm import DiskFsm
 from .entry_steps import EntrySteps
 from .errors import UnreadErrors
 from .pace import Pace
 from .record.outcomes import exception_outcome
-from .thread_status import ThreadStatus
 lazy from .events import Futures
 
 
@@ -29,12 +26,9 @@ class BatchApplier:
     def __init__(
         self,
         runtime: Runtime,
-        capabilities: Capabilities,
+        steps: EntrySteps,
         disk: DiskFsm | None,
         log: NodeLog,
-        applied: AppliedState,
-        status: ThreadStatus,
-        steps: EntrySteps,
         unread_errors: UnreadErrors,
         pace: Pace,
         apply_pace: Pace,
@@ -42,15 +36,15 @@ class BatchApplier:
         max_batch: int,
     ) -> None:
         self._runtime = runtime
-        self._capabilities = capabilities
+        self._capabilities = capabilities = steps.capabilities
         self._fsm = capabilities.fsm
         self._batching = capabilities.batching
         self._encode_result = capabilities.encode_result
         self._disk = disk
         self._fsm_log = log
-        self._applied = applied
-        self._status = status
-        self._user_code = status.user_code
+        self._applied = steps.applied
+        self._status = steps.status
+        self._user_code = steps.status.user_code
         self._steps = steps
         self._unread_errors = unread_errors
         self._pace = pace

@@ -17,22 +17,19 @@ class EntrySteps:
     """The handling of configurations, markers, recorded outcomes and fatal errors. FSM thread only.
 
     Attributes:
+        capabilities: The runner's object of that name, as are ``applied``, ``status`` and ``replay``.
         check_extensions: Called with each entry that has extensions, before its batch is applied.
     """
 
     def __init__(
-        self,
-        capabilities: Capabilities,
-        applied: AppliedState,
-        status: ThreadStatus,
-        replay: ReplayCheck,
+        self, capabilities: Capabilities, applied: AppliedState, status: ThreadStatus, replay: ReplayCheck
     ) -> None:
-        self._capabilities = capabilities
+        self.capabilities = capabilities
         self._fsm = capabilities.fsm
-        self._applied = applied
-        self._status = status
+        self.applied = applied
+        self.status = status
         self._user_code = status.user_code
-        self._replay = replay
+        self.replay = replay
         self._on_marker: Callable[[Log], None] = lambda log: None
         self.check_extensions: Callable[[Log], None] | None = None
 
@@ -53,23 +50,23 @@ class EntrySteps:
         self._user_code.leave()
 
     def configuration_committed(self, log: Log, future: RaftFuture[Any] | None) -> None:
-        self._applied.set_configuration(decode_configuration(log.data), log.index)
+        self.applied.set_configuration(decode_configuration(log.data), log.index)
         try:
             self.store_configuration()
         except BaseException as raised:
             self.fail(raised, log, future)
 
     def store_configuration(self) -> None:
-        store = self._capabilities.configuration_store
+        store = self.capabilities.configuration_store
         if store is not None:
             self._user_code.enter("FSM.store_configuration")
-            store.store_configuration(self._applied.configuration_index, self._applied.configuration)
+            store.store_configuration(self.applied.configuration_index, self.applied.configuration)
             self._user_code.leave()
 
     def record_outcomes(self, last: Log) -> None:
         """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
-        if not self._status.is_abandoned:  # another server may be using the directory by now
-            self._replay.applied(self._applied.outcomes, self._status.applying, last)
+        if not self.status.is_abandoned:  # another server may be using the directory by now
+            self.replay.applied(self.applied.outcomes, self.status.applying, last)
 
     def fatal_cause(self, error: BaseException) -> BaseException | None:
         """Return the exception that must stop the server after a command failed with ``error``, if any."""
@@ -87,7 +84,7 @@ class EntrySteps:
         Raises:
             FSMFailedError: Always.
         """
-        failure = fsm_failure(self._status.current_call, log, error, last)
+        failure = fsm_failure(self.status.current_call, log, error, last)
         failure.__cause__ = error  # The future's caller may look at it before it is raised.
         if future is not None:
             future.try_set_exception(failure)

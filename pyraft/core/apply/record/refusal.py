@@ -3,11 +3,13 @@
 Such a server still votes, and stores and applies the log. See docs/design/state-machines.md.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from ...._util.addresses import display_name
-from ....errors import WrongStateError
+from ....errors import ResultUnavailableError, WrongStateError
+from ....log import COMMAND, Log, LogType
 from ...state.verdict import Verdict
+lazy from ..events import Futures
 
 _REMEDY = (
     "Use another member. This one serves again once its state equals theirs, such as after a restart with the right "
@@ -66,6 +68,16 @@ class Refusal:
     def error(self) -> WrongStateError:
         """Return the error for a read, or for a command that has not been queued."""
         return WrongStateError(self.describe())
+
+    def withhold_outcomes(self, logs: Sequence[Log], futures: Futures) -> Futures:
+        """Fail the futures of commands and barriers, which would rely on a wrong state, and return the others."""
+        kept = list(futures)
+        for offset, (log, future) in enumerate(zip(logs, futures, strict=True)):
+            if future is not None and (log.type is COMMAND or (log.type is LogType.BARRIER and not log.data)):
+                text = f"entry {log.index} is committed, so do not repeat it, but {self.describe()}"
+                future.try_set_exception(ResultUnavailableError(text))
+                kept[offset] = None
+        return kept
 
     def set_verdict(self, verdict: Verdict | None) -> None:
         """Begin or end the refusal that follows from a comparison with the other members."""

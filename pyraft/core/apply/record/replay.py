@@ -15,12 +15,14 @@ from shutil import disk_usage
 from struct import Struct
 from typing import BinaryIO, NamedTuple
 
+from ...._fsm.capabilities import Capabilities
 from ...._util.checksums import crc32_holding_gil
 from ...._util.fs import disk_errors, sync_directory, write_atomically, write_durably
 from ....errors import StorageError
 from ....log import Log
 from ....runtime.logs import GuardedLogger
 from ...state.node_log import NodeLog
+from ..thread_status import ThreadStatus
 from .outcomes import OutcomeHistory
 from .refusal import SNAPSHOT_DOUBT, Refusal
 from .states import RecordedStates, StateHash, entry_id_of
@@ -107,6 +109,7 @@ class ReplayCheck:
             differs, ``changed`` has the index at which the states were compared.
         is_judged: Whether a verification has had its chance to judge that other state. Any thread may set it.
         states: The recorded hashes of the state.
+        refusal: Whether the state is known to be wrong, from this comparison or from one with the other members.
         end: The index up to which the replay is compared.
         compared: The last index that has been compared so far, or 0.
     """
@@ -116,19 +119,19 @@ class ReplayCheck:
         server_id: str,
         log: NodeLog,
         history: OutcomeHistory,
-        states: RecordedStates,
-        refusal: Refusal,
-        file: RecordFile | None = None,
+        capabilities: Capabilities,
+        status: ThreadStatus,
+        file: RecordFile | None,
         *,
-        is_on_disk: bool = False,
-        is_read_only: bool = False,
+        is_on_disk: bool,
+        is_read_only: bool,
     ) -> None:
         """Load the record for a replay that starts with the empty ``history``. Without a file, do nothing."""
         self.changed: tuple[int, int] | None = None
         self.has_other_state = self.is_judged = False
-        self.states = states
+        self.states = states = RecordedStates(capabilities, status, file, is_read_only)
         self.end = self._end_id = self.compared = 0
-        self._refusal = refusal
+        self.refusal = Refusal(server_id)
         self._state_compared_at, self._is_state_equal = 0, True  # of the latest comparison in this replay
         self._server_id = server_id
         self._log = log
@@ -149,7 +152,7 @@ class ReplayCheck:
         self._frames = (f for f in _decode(self._data) if f.last > history.start)
         self._next = next(self._frames, None)
         if self.changed is not None and self.changed[0] <= history.start:  # Otherwise this replay decides.
-            refusal.set_replay(states.refusal)
+            self.refusal.set_replay(states.refusal)
         if self._next is None:  # Otherwise a replay long after the move would count as its first.
             states.end_move()
 
@@ -176,7 +179,7 @@ class ReplayCheck:
         """Return whether a snapshot at ``index`` might keep the previous code from repairing the state."""
         if index < self.end:
             return True
-        if not self.is_repairable() and (self._is_on_disk or self._refusal.verdict is None):
+        if not self.is_repairable() and (self._is_on_disk or self.refusal.verdict is None):
             return False
         limit = KEPT_LOG_BYTES if self._file is None else min(KEPT_LOG_BYTES, self._file.free_bytes())
         return self._log.sizes.bytes_after(self._log.snapshot.index) < limit
@@ -190,7 +193,7 @@ class ReplayCheck:
     @property
     def awaits_verdict(self) -> bool:
         """Whether reads must wait, because only the other members can tell a wrong state from a changed digest."""
-        return self.has_other_state and not (self.is_judged or self._refusal.is_active)
+        return self.has_other_state and not (self.is_judged or self.refusal.is_active)
 
     def next_stop(self, applied: int) -> int:
         """Return the next index at which the state may be compared, for an ``applied`` index below ``end``."""
@@ -210,7 +213,7 @@ class ReplayCheck:
     def entry_to_hash(self, applied: int) -> Log | None:
         """Return the entry at ``applied``, if the next start will replay it and may compare the state after it."""
         last = self._latest
-        if last is None or self.changed or self._refusal.is_active or not self._is_writing:
+        if last is None or self.changed or self.refusal.is_active or not self._is_writing:
             return None
         is_new = last.index == applied > max(self.end, self._log.snapshot.index)
         return last if is_new and self.states.is_enabled else None
@@ -230,7 +233,7 @@ class ReplayCheck:
         """Return the report of a changed replay, if there is one."""
         if (changed := self.changed) is None:
             return ()
-        if self._refusal.replay == _MOVED:  # The usual remedies would not help.
+        if self.refusal.replay == _MOVED:  # The usual remedies would not help.
             return (f"the replay has changed this member's state: {_MOVED}",)
         first, last = changed
         where = f"entry {first}" if first == last else f"entries from {first} to {last}"
@@ -316,14 +319,14 @@ class ReplayCheck:
         """End the comparison and the refusal, because a snapshot at ``index`` has replaced the state."""
         self.skip_to(index)
         self._forget_state()
-        self._refusal.on_state_replaced(index)
+        self.refusal.on_state_replaced(index)
         self._state_compared_at = index
 
     def _forget_state(self) -> None:
         self.states.save(None, None, "")
         self.states.end_move()
         self.has_other_state, self._is_state_equal = False, True
-        self._refusal.set_replay("")
+        self.refusal.set_replay("")
 
     def accept(self, history: OutcomeHistory) -> None:
         """End the report, and make this run the one that later replays are compared with.
@@ -360,18 +363,18 @@ class ReplayCheck:
         if self._is_changed_by_move():
             self.changed = self._found or (self.end, self.end)
             self._save(self._data)
-            self._refusal.set_replay(_MOVED)
+            self.refusal.set_replay(_MOVED)
             states.save(states.verified, states.stopped, _MOVED)
-            _log.error("%s", self._refusal.describe())
+            _log.error("%s", self.refusal.describe())
         elif self._found is not None or self.has_other_state:
             self.changed = self._found or (at, at)
             self._save(self._data)
             if self.has_other_state and self._found is not None and self._found[0] <= at:
-                self._refusal.set_replay(
+                self.refusal.set_replay(
                     f"its replay gave another outcome for entry {self._found[0]} than the original run, and another "
                     f"state after entry {at}{'' if states.has_digest else SNAPSHOT_DOUBT}"
                 )
-            states.save(states.verified, states.stopped, self._refusal.replay)
+            states.save(states.verified, states.stopped, self.refusal.replay)
             _log.error("%s [id=%s]", *self.problems(), self._server_id)
         elif is_repaired:
             self.changed = None
@@ -383,7 +386,7 @@ class ReplayCheck:
                 self.end,
                 self._server_id,
             )
-        if not self._refusal.replay:
+        if not self.refusal.replay:
             states.end_move()
         self._data = b""
 

@@ -4,12 +4,9 @@ from collections.abc import Callable, Sequence
 
 from ....futures import RaftFuture
 from ...state.node_log import NodeLog
-from ..applied import AppliedState
+from ..entry_steps import EntrySteps
 from ..events import ReadAt
 from ..fsm_snapshots import FsmSnapshots
-from ..record.refusal import Refusal
-from ..record.replay import ReplayCheck
-from ..thread_status import ThreadStatus
 
 
 class PendingReads:
@@ -20,21 +17,13 @@ class PendingReads:
         retry: Called with the futures of reads whose index a restore has overtaken.
     """
 
-    def __init__(
-        self,
-        log: NodeLog,
-        applied: AppliedState,
-        status: ThreadStatus,
-        snapshots: FsmSnapshots,
-        refusal: Refusal,
-        replay: ReplayCheck,
-    ) -> None:
+    def __init__(self, log: NodeLog, steps: EntrySteps, snapshots: FsmSnapshots) -> None:
         self._fsm_log = log
-        self._applied = applied
-        self._status = status
+        self._applied = steps.applied
+        self._status = steps.status
         self._snapshots = snapshots
-        self._refusal = refusal
-        self._replay = replay
+        self._refusal = steps.replay.refusal
+        self._replay = steps.replay
         self.pending: list[ReadAt] = []
         self.retry: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
 
