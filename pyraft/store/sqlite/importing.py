@@ -1,11 +1,6 @@
-"""Reading an application's own SQLite database, so that a restore can import it.
-
-Only SQLite may open such a file. Closing any other descriptor of it would drop the POSIX locks of the
-application's connections in this process, after which another process can corrupt the database.
-"""
+"""Reading an application's own SQLite database, for a restore to import. Only SQLite may open the file."""
 
 import errno
-import io
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -13,23 +8,19 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any, BinaryIO, NoReturn
+from typing import Any, BinaryIO
 
 from ..._fsm.capabilities import POSITION_KEY
-from ...errors import SnapshotFailedError, StoreFullError, UnsupportedProtocolError
-from ...fsm import FSM
+from ..._fsm.databases import MAGIC, check_has_no_version, connect, find_database, peek_header, probe, refuse
+from ...errors import SnapshotFailedError, StoreFullError
 from ...snapshots.backup_file import can_rewind
 from .._encoding.sql_text import quote
-from .._sessions.sessions import Sessions
 from ..domain.machine import all_versions
 from .bookkeeping import record_version, recorded_version
 from .database import CHUNK_BYTES
-from .fsm import _MAGIC, SqliteFSM
 from .keys import has_keys
-from .reader import read_only_uri
 from .writer import METADATA
 
-_HEADER_BYTES = 100
 _FORMAT_OFFSET = 18
 _WITHOUT_WAL, _WITH_WAL = b"\1\1", b"\2\2"
 _PAGES_PER_STEP = 1024
@@ -40,7 +31,7 @@ _NO_JOURNAL = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF"
 
 @contextmanager
 def open_database(
-    fsm: FSM,
+    fsm: Any,
     directory: str | None,
     source: Any,
     has_meta: bool,
@@ -58,22 +49,13 @@ def open_database(
         on_position: Receives the stored log position, if the file is a member's database.
         class_version: As for ``Raft.restore``. See ``copy_database`` for the other arguments and the errors.
     """
-    inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
-    path = find_database(source) if isinstance(inner, SqliteFSM) or not has_meta else None
-    classes = all_versions(inner) if isinstance(inner, SqliteFSM) else []
-    versions = sorted(each.__pyraft_schema__.version for each in classes)
-    needs_version = class_version is not None or versions not in ([], [1])
-    header = b"" if path or (has_meta and not needs_version) else _peek_header(source)
-    if path is None and not header.startswith(_MAGIC):
-        if class_version is not None:
-            _refuse("only an SQLite database takes a class version, and a backup records its own. Omit it")
+    path = find_database(source)
+    versions = sorted(each.__pyraft_schema__.version for each in all_versions(fsm))
+    needs_version = class_version is not None or versions != [1]
+    header = b"" if path or (has_meta and not needs_version) else peek_header(source)
+    if path is None and not header.startswith(MAGIC):
+        check_has_no_version(class_version)
         yield None
-    elif not isinstance(inner, SqliteFSM):
-        raise SnapshotFailedError(
-            f"cannot import an SQLite database: the cluster's state machine is {type(inner).__name__}, not an "
-            "SqliteFSM. Nothing was changed. Use a cluster that runs an SqliteFSM, or a file that pyraft "
-            "backup wrote"
-        )
     elif not has_meta and header.startswith(_WITH_WAL, _FORMAT_OFFSET):
         raise SnapshotFailedError(
             "cannot import an SQLite database in WAL mode from a stream, which lacks the rows in its -wal "
@@ -81,7 +63,7 @@ def open_database(
         )
     else:
         with suppress(sqlite3.Error):  # An import may be the repair of a state that cannot be read.
-            if not has_meta and has_keys(inner.reader()):
+            if not has_meta and has_keys(fsm.reader()):
                 warn(
                     "the import drops the keys of call_once, unless the file is a copy of a member's database that "
                     "has them. A request that is repeated after the import runs again"
@@ -152,38 +134,20 @@ def _settle_version(versions: list[int], stated: int | None, copy: sqlite3.Conne
     """Make the copy record one of the class's ``versions``, so that every member loads it as that version."""
     recorded, known = recorded_version(copy), ", ".join(map(str, versions))
     if recorded and stated and recorded != stated:
-        _refuse(
+        refuse(
             f"it records class version {recorded}, not {stated}. Omit the version or, if you have converted the "
             f"data yourself, drop the table {METADATA} from the file"
         )
     if not (recorded or stated) and len(versions) > 1:
-        _refuse(  # A guess that is too low would run a migration a second time.
+        refuse(  # A guess that is too low would run a migration a second time.
             f"it does not record which class version ({known}) its data belongs to. State it with class_version= "
             "(pyraft restore --class-version)"
         )
     version = recorded or stated or versions[0]
     if version not in versions:
-        _refuse(f"the leader lacks class version {version}; it has {known}. Deploy that class first")
+        refuse(f"the leader lacks class version {version}; it has {known}. Deploy that class first")
     if recorded is None and version > 1:  # Version 1 needs no row.
         record_version(copy, version)
-
-
-def _refuse(reason: str) -> NoReturn:
-    # The cause tells the HTTP route that the file is not corrupt.
-    cause = UnsupportedProtocolError(reason)
-    raise SnapshotFailedError(f"cannot import this file: {reason}. Nothing was changed") from cause
-
-
-def find_database(source: Any) -> Path | None:
-    """Return the real path of ``source``, a path or an open file, if it is an SQLite database."""
-    with suppress(OSError, ValueError):
-        name = source if isinstance(source, str) else _name_of(source)
-        # SQLite would take an empty file for an empty database, and would consume the start of a pipe.
-        if name and os.path.isfile(name) and os.path.getsize(name) >= _HEADER_BYTES:
-            path = Path(name).resolve()
-            if _probe(path, "immutable=1") not in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN):
-                return path
-    return None
 
 
 def copy_database(
@@ -237,7 +201,7 @@ def copy_database(
 
 
 def _spool(source: BinaryIO, copy: BinaryIO, check: Callable[[], None]) -> None:
-    page_bytes = int.from_bytes(_peek_header(source)[16:18])
+    page_bytes = int.from_bytes(peek_header(source)[16:18])
     while chunk := source.read(CHUNK_BYTES):
         copy.write(chunk)
         check()
@@ -253,8 +217,8 @@ def _back_up(path: Path, target: sqlite3.Connection, check: Callable[[], None]) 
     before = path.stat()
     # For a closed database in WAL mode, even a reader creates -wal and -shm files and leaves them behind, or
     # fails in a read-only directory. WAL mode is the one that SQLite cannot open without locks.
-    is_closed = not os.path.exists(f"{path}-wal") and _probe(path, "nolock=1") == sqlite3.SQLITE_CANTOPEN
-    with _connect(path, f"immutable={is_closed:d}") as source:
+    is_closed = not os.path.exists(f"{path}-wal") and probe(path, "nolock=1") == sqlite3.SQLITE_CANTOPEN
+    with connect(path, f"immutable={is_closed:d}") as source:
         # Without a read transaction, every commit by the application would restart the copy.
         source.executescript("BEGIN; PRAGMA schema_version")
         [(page_bytes,)] = source.execute("PRAGMA page_size")
@@ -263,40 +227,3 @@ def _back_up(path: Path, target: sqlite3.Connection, check: Callable[[], None]) 
         source.backup(target, pages=_PAGES_PER_STEP, progress=lambda *_: check())
     if is_closed and path.stat().st_mtime_ns != before.st_mtime_ns:
         raise sqlite3.OperationalError("it was opened and changed during the copy")
-
-
-def _connect(path: Path, option: str) -> closing[sqlite3.Connection]:
-    return closing(sqlite3.Connection(f"{read_only_uri(path)}&{option}", uri=True))
-
-
-def _probe(path: Path, option: str) -> int:
-    """Return SQLite's primary result code for reading the header of ``path``."""
-    try:
-        with _connect(path, option) as connection:
-            connection.execute("PRAGMA schema_version").fetchall()
-    except sqlite3.Error as error:
-        return error.sqlite_errorcode & 0xFF
-    return sqlite3.SQLITE_OK
-
-
-def _name_of(file: Any) -> str | None:
-    """Return the current name of a plain file that is positioned at its start."""
-    if isinstance(getattr(file, "raw", file), io.FileIO) and not file.tell():
-        # The file's own name may be a descriptor, or relative to an earlier working directory.
-        for name in (file.name, f"/proc/self/fd/{file.fileno()}"):
-            with suppress(OSError, TypeError):
-                real = os.path.realpath(os.fsdecode(name))
-                if os.path.samestat(os.stat(real), os.fstat(file.fileno())):
-                    return real
-    return None
-
-
-def _peek_header(file: Any) -> bytes:
-    with suppress(Exception):  # A user-provided file may raise anything, which the restore then reports.
-        if can_rewind(file):
-            offset, header = file.tell(), file.read(_HEADER_BYTES)
-            file.seek(offset)
-            return bytes(header)
-        if file.seekable():  # A compressed stream would lose what is read from it.
-            return bytes(file.peek(_HEADER_BYTES)[:_HEADER_BYTES])
-    return b""

@@ -9,16 +9,10 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
+from ..._fsm.databases import read_only_uri
 from .binding import binding_error
 from .files import shared_descriptors
-
-
-def read_only_uri(path: Path) -> str:
-    """Return the URI that opens the database at ``path`` for reading only."""
-    # Path.as_uri() imports modules, which a server's threads must not do.
-    return f"file://{quote(bytes(path))}?mode=ro"
 
 
 class _Cursor(sqlite3.Cursor):
