@@ -20,7 +20,7 @@ from .checkers.coverage import SITUATIONS
 from .checkers.state import WINDOWS
 from .harness.trace import ReachedStep
 from .runner.batch import Plan, ProgressDisplay, SeedBatch, summary, unreached
-from .runner.options import ScenarioOptions, add_options, read_options
+from .runner.options import ScenarioOptions
 from .runner.replay import replay, replay_as_diagram
 from .runner.shrink import shrink
 from .runner.worker import usable_cpus
@@ -32,15 +32,16 @@ class _Parser(argparse.ArgumentParser):
         self.exit(2, f"{self.prog}: error: {message}\n")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None, options: type[ScenarioOptions] = ScenarioOptions) -> int:
     """Run the command-line interface and return the exit code."""
-    parser = _Parser(
-        prog="python -m pyraft.testing", description=__doc__.split("\n", 1)[0] if __doc__ else ""
-    )
+    parser = _Parser(prog=options.program, description=__doc__.split("\n", 1)[0] if __doc__ else "")
+    parser.set_defaults(options=options)
     commands = parser.add_subparsers(dest="command", required=True, metavar="run|replay|shrink")
     _add_run(commands)
     _add_replay(commands)
     _add_shrink(commands)
+    for command in commands.choices.values():
+        options.add_to(command)
     args = parser.parse_args(arguments)
     try:
         return int(args.handler(args))
@@ -101,11 +102,10 @@ def _add_run(commands: argparse._SubParsersAction[_Parser]) -> None:
         metavar="FILE",
         help="save progress to this file, and resume from it if it exists",
     )
-    add_options(parser)
 
 
 def _run(args: argparse.Namespace) -> int:
-    options = read_options(args)
+    options: ScenarioOptions = args.options.from_args(args)
     load_fsm(options.fsm)
     first, end = args.seeds
     if args.jobs < 1:
@@ -199,7 +199,7 @@ def _shrink(args: argparse.Namespace) -> int:
     shrunk.scenario.save(path)
     for line in replay_as_diagram(shrunk.scenario, max_rows=args.rows):
         print(line)
-    print(f"saved the scenario to {path}. To replay it: python -m pyraft.testing replay {path} --messages")
+    print(f"saved the scenario to {path}. To replay it: {args.options.program} replay {path} --messages")
     return 1
 
 
@@ -208,16 +208,15 @@ def _add_scenario_arguments(parser: argparse.ArgumentParser) -> None:
         "file", nargs="?", type=Path, help="a scenario file written by `run --keep` or `shrink`"
     )
     parser.add_argument("--seed", type=int, help="the seed to run, instead of a file")
-    add_options(parser)
 
 
 def _scenario_from_args(args: argparse.Namespace) -> Scenario:
-    options = read_options(args)
+    options: ScenarioOptions = args.options.from_args(args)
     if (args.file is None) == (args.seed is None):
         raise ConfigError("specify either --seed or a scenario file, but not both")
     if args.seed is not None:
         scenario = options.scenario(args.seed)
-    elif options != ScenarioOptions():
+    elif options != args.options():
         raise ConfigError(
             f"a scenario file cannot be combined with scenario options; remove{options.to_args()}"
         )
@@ -259,11 +258,16 @@ def _seconds(text: str) -> float:
     return seconds
 
 
-if __name__ == "__main__":
+def run_program(options: type[ScenarioOptions] = ScenarioOptions) -> NoReturn:
+    """Run ``main`` and exit, without a traceback if the reader of the output has gone."""
     try:
-        code = main()
+        code = main(options=options)
         sys.stdout.flush()
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 1
     sys.exit(code)
+
+
+if __name__ == "__main__":
+    run_program()

@@ -79,6 +79,8 @@ class SimCluster(BaseCluster):
             a restart.
     """
 
+    _checks_class: ClassVar[type[FinalChecks]] = FinalChecks  # The project's own tests put a subclass here.
+
     def __init__(
         self,
         servers: int = 5,
@@ -246,7 +248,7 @@ class SimCluster(BaseCluster):
         """
         check_seconds("liveness", liveness)
         self._check_open()
-        checks = FinalChecks(self)
+        checks = self._checks_class(self)
         try:
             with one_cpu(), guarded():
                 self._run_final_checks(checks, liveness)
@@ -264,26 +266,12 @@ class SimCluster(BaseCluster):
         checks.check_equal_states(liveness)
         checks.check_quiescence()
         checks.check_reads()
-        if self._is_short:
-            self.checker.futures.check_all()
-            self.check_history()
-            checks.check_shutdown(under_load=False)
-            return
-        limits = self.limits
-        # Small limits legitimately increase latency, so measure it with the defaults.
-        self.use_limits(Limits())
-        checks.check_latency()
-        self.use_limits(limits)
+        if not self._is_short:
+            checks.check_latency()
         self.checker.futures.check_all()
         self.check_history()
-        checks.check_crash_recovery()
-        checks.check_equal_states(liveness)
-        checks.check_quiescence()
-        checks.check_minority_loss()
-        checks.check_equal_states(liveness)  # includes the servers that the previous check took down
-        checks.check_resumed_leader()
-        checks.check_equal_states(liveness)
-        checks.check_leadership()
+        if not self._is_short:
+            checks.check_further_failures(liveness)
         checks.check_shutdown()
 
     def check_history(self) -> None:
@@ -295,6 +283,10 @@ class SimCluster(BaseCluster):
             Violation: If the history is not linearizable.
         """
         check_histories(self.history, self.restores)
+
+    def _client_progress(self) -> tuple[int, list[int]]:
+        """Return the number of recorded operations, and the number of each client's latest operation."""
+        return len(self.history) + len(self.commands), [client.last_started for client in self.clients]
 
     def close(self) -> None:
         """Stop all simulated threads. The cluster is unusable afterward. Calling this again has no effect."""

@@ -15,9 +15,8 @@ change in each of those places.
 
 import gc
 import json
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
-from functools import partial
 from math import isfinite
 from pathlib import Path
 from pkgutil import resolve_name
@@ -31,21 +30,10 @@ from ..fsm import FSM
 from ..runtime.limits import Limits
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
-from .divergence.cluster import DivergenceCluster
-from .faults.aimed.ambush import Ambush
-from .faults.aimed.errands import Errands
-from .faults.aimed.lasting import Lasting
-from .faults.aimed.maintenance import Maintenance
-from .faults.aimed.overload import Overload
-from .faults.aimed.priorities import Priorities
-from .faults.aimed.rivals import Rivals
-from .faults.aimed.swapped_disk import SwappedDisk
-from .faults.aimed.wrong_address import WrongAddress
 from .faults.base import Fault
 from .faults.corner_cases import CrashAtPoint
-from .faults.episodes import Episodes, OneEpisode
+from .faults.episodes import Episodes
 from .faults.lease import DriftingLease
-from .faults.process import Crash
 from .faults.profiles import (
     EXPERIMENTS,
     KINDS,
@@ -56,16 +44,7 @@ from .faults.profiles import (
     draw_lease_faults,
     draw_standalone_faults,
 )
-from .harness.thresholds import LOW_THRESHOLDS, lowered
 from .harness.trace import Recorder
-from .releases.careless import CarelessCluster
-from .releases.cluster import ReleaseCluster
-from .releases.faults import RELEASE_FAULTS, OlderBackups, draw_release_faults
-from .service.actors import ROLES, JobUser
-from .service.beside import BESIDE
-from .service.cluster import ServiceCluster
-from .service.faults import CORE_FAULTS, SERVICE_FAULTS, draw_service_faults
-from .service.limits import TightLimits
 from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
@@ -74,36 +53,15 @@ from .sim_kv import KvFsm, on_disk_with_sessions
 
 _VERSION = 1
 _MAX_SERVERS = 25
-LONG_PROBABILITY = 0.004  # A long seed takes as much CPU time as a hundred short ones.
-_EXCERPT_PROBABILITY = 0.04  # that a short seed is the beginning of a long one
-_EXCERPT_SECONDS = 2.0
-_EPISODE_SECONDS = 0.8  # in which a short seed starts episodes
-_EPISODE_PROBABILITY = 0.25  # the probability that a long seed runs episodes instead of other faults
-_STAND_IN_PROBABILITY = 0.05  # that each of ``_STAND_INS`` takes the turn of an ambush
-_FORWARD_PROBABILITY = 0.3  # of the seeds of the other workloads than the service
-_JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
-_BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
-_TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
+_EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
+_FORWARD_PROBABILITY = 0.3  # that clients submit their commands on random servers
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
-
-WORKLOADS = ("core", "service", "on-disk", "releases", "divergence")
-"""The workloads: commands submitted directly to ``Raft``, real clients that use the key-value service, direct
-commands to a state machine on disk, real clients of an application whose releases are being deployed, and real
-clients of servers whose states may be wrong."""
-_WITH_APPLICATION = ("releases", "divergence")
-
-_SCRIPTS_IN_TURN = (Priorities.name, Overload.name, Errands.name)
-_STAND_INS = (WrongAddress.name, SwappedDisk.name, Rivals.name, Maintenance.name)
-_SCRIPTS = (*_SCRIPTS_IN_TURN, *_STAND_INS)
-_TURNS = (*(Ambush.name, Lasting.name, Ambush.name, OneEpisode.name, Ambush.name) * 4, *_SCRIPTS_IN_TURN)
-"""The faults of consecutive short seeds. Their number is prime, so each meets every workload and episode."""
-_OWN_FSM = {"service": "Sessions(Store())", **dict.fromkeys(_WITH_APPLICATION, "its own application")}
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
 
-KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS, *RELEASE_FAULTS)}
-"""The fault classes, keyed by the names used in scenarios."""
+KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE)}
+"""The fault classes, keyed by the names used in scenarios. The project's own fuzzer adds to this table."""
 
 
 @dataclass(frozen=True)
@@ -146,7 +104,7 @@ class ClientSpec:
         burst: The maximum number of commands to submit before waiting for a result.
         only: The numbers of the operations to perform, counted from 1. None means all.
         haste: The probability of using a timeout that may be too short for a result or for queue space.
-        forward: Whether to submit on random servers with ``forward=True``. The service workload always forwards.
+        forward: Whether to submit on random servers with ``forward=True``.
     """
 
     rate: float = 6.0
@@ -178,15 +136,11 @@ class Scenario:
         calm: Half-open ranges of scheduling decisions in which the current thread is not preempted.
         fsm: The state machine as ``module:Class``, or "" for ``KvFsm``.
         note: A free-form description.
-        workload: "core" submits commands directly to ``Raft``. "service" runs real clients against the
-            gateway and ``Sessions(Store())``; a client's position then determines what it does. "on-disk"
-            is like "core", with ``Sessions(OnDiskKvFsm())`` as the default state machine. "releases"
-            deploys three releases of a ``Replicated`` class or, for an odd seed, of a ``SqliteFSM``. "divergence"
-            damages a server's state, or deploys a careless or a harmless release.
-        beside: For the service workload, "memory" or "disk" runs the store beside a ``KvFsm`` that is kept there.
-        short: Whether to omit the final checks that add load and further failures.
-        low_thresholds: The groups of internal size thresholds to lower, such as "checksums". They are lowered in
-            the entire process while the scenario runs.
+        workload: "core" or "on-disk". Both submit commands directly to ``Raft``, and the default state machine
+            of "on-disk" is ``Sessions(OnDiskKvFsm())``.
+        beside: Reserved for pyraft's own tests.
+        short: Whether to omit the final checks that add further failures.
+        low_thresholds: Reserved for pyraft's own tests.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -225,29 +179,10 @@ class Scenario:
         for first, end in self.calm:
             _check_count("calm: from", first, 0, None)
             _check_count("calm: to", end, first, None)
-        _check_thresholds(self.low_thresholds)
-        self._check_workload()
+        find_workload(self.workload).check(self)
         self.make_config()
         self.make_limits()
         self.make_policy()
-
-    def _check_workload(self) -> None:
-        if self.workload not in WORKLOADS:
-            raise ConfigError(f"unknown workload {self.workload!r}; the workloads are {', '.join(WORKLOADS)}")
-        is_service = self.workload == "service"
-        if self.fsm:
-            _check_accepts_fsm(self.workload)
-        if self.workload in _WITH_APPLICATION and self.preempt_lines:
-            raise ConfigError(
-                f"the state machines of the {self.workload} workload hold real locks; omit preempt_lines"
-            )
-        if self.beside != "" and not (is_service and self.beside in tuple(BESIDE)):
-            raise ConfigError(
-                f"beside must be {' or '.join(BESIDE)} and requires the service workload, got {self.beside!r}"
-            )
-        for spec in self.faults:
-            if not _supports_fault(self.workload, spec.kind):
-                raise ConfigError(f"the {self.workload} workload does not support the fault {spec.kind!r}")
 
     def make_config(self) -> Config:
         """Create the ``Config`` for the servers."""
@@ -320,24 +255,6 @@ class Scenario:
     def save(self, path: str | Path) -> None:
         """Write the scenario to a file that ``load_scenario`` can read."""
         Path(path).write_text(self.to_json() + "\n", encoding="utf-8")
-
-
-def _supports_fault(workload: str, name: str) -> bool:
-    """Return whether a workload can run with the named fault."""
-    if workload == "releases":
-        return KIND_OF[name] in RELEASE_FAULTS
-    if workload == "divergence":  # A restore would copy one server's state to all.
-        return KIND_OF[name] in RELEASE_FAULTS and KIND_OF[name] is not OlderBackups
-    if name in (*_SCRIPTS, OneEpisode.name):
-        return workload != "service"
-    return KIND_OF[name] not in (OlderBackups, *(CORE_FAULTS if workload == "service" else SERVICE_FAULTS))
-
-
-def _check_accepts_fsm(workload: str) -> None:
-    if workload in _OWN_FSM:
-        raise ConfigError(
-            f"the {workload} workload runs {_OWN_FSM[workload]}, so it cannot be combined with fsm"
-        )
 
 
 def load_scenario(path: str | Path) -> Scenario:
@@ -415,120 +332,27 @@ def draw_scenario(
     seconds: float = 30.0,
     episodes: float = _EPISODE_PROBABILITY,
     workload: str = "core",
-    long: float = LONG_PROBABILITY,
 ) -> Scenario:
     """Derive a scenario from a seed: the cluster size, settings, faults, clients and scheduling policy.
 
     Args:
         seed: The seed to draw from.
         servers: The number of servers. By default, the seed chooses 3 or 5.
-        seconds: The virtual seconds to run with faults. A short scenario may use fewer.
-        episodes: The probability that a long scenario runs episodes (short, scripted failure sequences) instead
-            of other faults. 0 also omits them from short scenarios. Only the core and on-disk workloads have any.
-        workload: "core", "service", "on-disk", "releases" or "divergence", as in ``Scenario``.
-        long: The probability of a long scenario, with steady load, faults at random times and all final checks.
-            A short one aims its faults at a few requests or, in the releases workload, deploys a careless release.
+        seconds: The virtual seconds to run with faults.
+        episodes: The probability of running episodes (short, scripted failure sequences) instead of other faults.
+        workload: "core" or "on-disk", as in ``Scenario``.
 
     Raises:
         ConfigError: If an argument is invalid.
     """
-    if not _is_integer(seed):
-        raise ConfigError(f"seed must be an integer, got {seed!r}")
-    check_probability("long", long)
-    scenario = _draw_long(seed, servers, seconds, episodes, workload)
-    if is_long(seed, long):
-        return scenario
-    return _with_low_thresholds(_shortened(scenario, servers, has_episodes=episodes > 0))
+    scenario = replace(_draw_base(seed, servers, seconds), workload=workload)
+    scenario = _with_forwarding(_with_episodes(scenario, episodes))
+    return _with_checkpoints(scenario) if workload == "on-disk" else scenario
 
 
-def is_long(seed: int, probability: float) -> bool:
-    """Return whether ``seed`` draws long scenarios. This function is internal."""
-    return Random(f"scenario/{seed}/long").random() < probability
-
-
-def _shortened(scenario: Scenario, servers: int | None, has_episodes: bool) -> Scenario:
-    """Return a short scenario with the limits and the scheduling policy of ``scenario``."""
-    rng, is_service = Random(f"scenario/{scenario.seed}/short"), scenario.workload == "service"
-    drawn_servers, roll = rng.choice([3, 3, 3, 3, 4, 5, 5]), rng.random()
-    scenario = replace(scenario, servers=servers or drawn_servers, preempt_lines=0.0, short=True)
-    if scenario.workload == "divergence":
-        return replace(scenario, seconds=min(scenario.seconds, 6.0), faults=scenario.faults[:1])
-    if scenario.workload == "releases":
-        timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.2)
-        scenario = replace(scenario, config=scenario.config | timeouts, clients=(ClientSpec(12.0),) * 2)
-        return replace(scenario, servers=servers or (5 if roll < 0.1 else 3), seconds=0.5, faults=())
-    if roll < (0.4 if is_service else _EXCERPT_PROBABILITY):
-        return replace(scenario, seconds=min(scenario.seconds, _EXCERPT_SECONDS), short=rng.random() < 0.75)
-    config: dict[str, Any] = {"lease_reads": rng.random() < 0.35}
-    kind = Ambush.name if is_service else _TURNS[scenario.seed % len(_TURNS)]
-    stand_in = int((roll - _EXCERPT_PROBABILITY) / _STAND_IN_PROBABILITY)
-    if kind == Ambush.name and not is_service and stand_in < len(_STAND_INS):
-        kind = _STAND_INS[stand_in]
-    if kind == SwappedDisk.name and servers is None and rng.random() < 0.15:
-        scenario = replace(scenario, servers=2)
-    if kind == OneEpisode.name and has_episodes:
-        seconds = min(scenario.seconds, _EPISODE_SECONDS)
-        return replace(_with_episodes(scenario, 1.0, kind), seconds=seconds)
-    if kind in (Lasting.name, *_SCRIPTS):
-        return _with_script(scenario, kind, config["lease_reads"] or kind == Rivals.name)
-    timeout = rng.choice([0.1, 0.1, 0.1, 0.3, 0.3, 1.0])
-    config |= {
-        "heartbeat_timeout": timeout,
-        "election_timeout": timeout,
-        "leader_lease_timeout": timeout * rng.choice([0.5, 1, 1]),
-        "snapshot_interval": rng.choice([timeout, 120.0, 120.0]),
-        "trailing_logs": rng.choice([0, 0, 0, 2]),
-        "catch_up_rounds": rng.choice([0, 10]),
-        "shutdown_on_remove": rng.random() < 0.5,
-        "max_append_entries": rng.choice([1, 2, 3, 4096, 4096]),
-        "max_uncommitted_entries": rng.choice([3, 65536, 65536]),
-    }
-    # Lease reads and fallbacks already use the regular rounds.
-    limits = {name: value for name, value in scenario.limits.items() if name != "direct_reads"}
-    client = ClientSpec(0.5 / timeout, keys=2, forward=rng.random() < 0.5)
-    if not is_service and Random(f"scenario/{scenario.seed}/tiny batches").random() < 0.4:
-        config["max_append_bytes"] = 100  # A few commands fit, but not with the headers of their entries.
-    limits |= rng.choice([{}, {"compact_bytes": 100}])
-    preempts_lines = rng.random() < 0.03 and not is_service  # That makes a run four times as slow.
-    if rng.random() < 0.5:  # Otherwise a leader may send compacted entries from memory instead of a snapshot.
-        limits |= {"recent_entries": 1, "chunk_entries": 0}
-    return replace(
-        scenario,
-        seconds=min(scenario.seconds, (5 if is_service or preempts_lines else 12) * timeout),
-        config=scenario.config | config,
-        limits=limits,
-        clients=scenario.clients if is_service else (client,),
-        faults=(FaultSpec(Ambush.name, timeout / 4, 0.001),),
-        preempt_lines=0.03 if preempts_lines else 0.0,
-    )
-
-
-def _with_low_thresholds(scenario: Scenario) -> Scenario:
-    """Return ``scenario`` with some thresholds lowered, unless its checks assume the speed of the defaults."""
-    if not scenario.short or any(fault.kind in _SCRIPTS for fault in scenario.faults):
-        return scenario
-    rng = Random(f"scenario/{scenario.seed}/thresholds")
-    return replace(scenario, low_thresholds=tuple(group for group in LOW_THRESHOLDS if rng.random() < 0.5))
-
-
-def _with_script(scenario: Scenario, kind: str, lease_reads: bool) -> Scenario:
-    """Return a short scenario that injects one fault once, with the default settings that its checks assume."""
-    return replace(
-        scenario,
-        seconds=min(scenario.seconds, 1.0),
-        config={"lease_reads": lease_reads},
-        limits={},
-        low_thresholds=(),
-        faults=(FaultSpec(kind, 0.01, 1.0, only=(0,)),),
-        clients=(ClientSpec(2.0),),
-        preempt_lines=0.0,
-        short=True,
-    )
-
-
-def _draw_long(seed: int, servers: int | None, seconds: float, episodes: float, workload: str) -> Scenario:
+def _draw_base(seed: int, servers: int | None, seconds: float, sizes: Sequence[int] = (3, 5)) -> Scenario:
     rng = Random(f"scenario/{seed}")
-    drawn_servers = rng.choice([3, 3, 3, 5] if workload == "releases" else [3, 5])
+    drawn_servers = rng.choice(sizes)
     timeout = rng.choice([0.1, 0.3, 1.0])
     config = {
         "heartbeat_timeout": timeout,
@@ -564,7 +388,7 @@ def _draw_long(seed: int, servers: int | None, seconds: float, episodes: float, 
     else:
         faults += draw_corner_case(Random(f"scenario/{seed}/blind spot"), faults)
     faults += draw_extra_faults(Random(f"scenario/{seed}/late"), faults)
-    scenario = Scenario(
+    return Scenario(
         seed=seed,
         servers=drawn_servers if servers is None else servers,
         seconds=seconds,
@@ -576,14 +400,6 @@ def _draw_long(seed: int, servers: int | None, seconds: float, episodes: float, 
         policy_parameters=policy.parameters,
         preempt_lines=preempt_lines,
     )
-    if workload == "service":
-        return _with_service(scenario, faults)
-    if workload == "releases":
-        return _with_releases(scenario)
-    if workload == "divergence":
-        return _with_divergence(_with_releases(scenario))
-    scenario = _with_forwarding(_with_episodes(replace(scenario, workload=workload), episodes))
-    return _with_checkpoints(scenario) if workload == "on-disk" else scenario
 
 
 def _with_forwarding(scenario: Scenario) -> Scenario:
@@ -602,83 +418,6 @@ def _with_checkpoints(scenario: Scenario) -> Scenario:
     checkpoints = {"snapshot_interval": 0.1, "snapshot_threshold": 3, "trailing_logs": rng.choice([0, 3, 30])}
     faults = (*scenario.faults, FaultSpec(CrashAtPoint.name, 1.0, 3.0))
     return replace(scenario, config={**scenario.config, **checkpoints}, faults=faults)
-
-
-def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
-    """Return ``scenario`` with the clients and the additional faults of the service workload."""
-    rng = Random(f"scenario/{scenario.seed}/service")
-    keys = rng.choice([2, 5])
-    rates = {
-        "keys": [3.0, 8.0],
-        "locks": [3.0],
-        "producer": [1.0, 3.0],
-        "worker": [5.0],
-        "watcher": [0.5],
-        "reader": [6.0],
-        "plain": [6.0],
-        "registrant": [0.3, 2.0],
-        "jobs": [4.0, 10.0],
-        "limiter": [4.0, 10.0],
-    }
-    clients = [
-        ClientSpec(rng.choice(rates[kind.role]), keys, rng.choice([1, 4]), haste=0.3) for kind in ROLES
-    ]
-    if rng.random() >= _JOBS_PROBABILITY:  # The other seeds cover the lower cluster versions.
-        clients = clients[: ROLES.index(JobUser)]
-    faults = draw_service_faults(Random(f"scenario/{scenario.seed}/service faults"), faults)
-    scenario = replace(
-        scenario,
-        workload="service",
-        clients=tuple(clients),
-        faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in faults),
-    )
-    return _with_state_machine(_with_tight_limits(scenario))
-
-
-def _with_releases(scenario: Scenario) -> Scenario:
-    """Return ``scenario`` with the clients and the faults of the releases workload."""
-    rng = Random(f"scenario/{scenario.seed}/releases")
-    # Elections must be short compared with the time between two restarts, and frequent heartbeats are costly.
-    timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.5)
-    short_log = {"snapshot_interval": 1.0, "snapshot_threshold": 10, "trailing_logs": 3}
-    return replace(
-        scenario,
-        workload="releases",
-        clients=(ClientSpec(rate=2.0, haste=0.2),) * 3,
-        config={**scenario.config, **timeouts, **rng.choice([{}, short_log])},
-        faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in draw_release_faults(rng)),
-        preempt_lines=0.0,
-    )
-
-
-def _with_divergence(scenario: Scenario) -> Scenario:
-    """Return a ``scenario`` of the releases workload as one of the divergence workload."""
-    return replace(
-        scenario,
-        workload="divergence",
-        clients=(ClientSpec(rate=4.0, haste=0.2),) * 2,
-        config={**scenario.config, "verify_interval": 3.0},
-        faults=tuple(fault for fault in scenario.faults if _supports_fault("divergence", fault.kind)),
-    )
-
-
-def _with_state_machine(scenario: Scenario) -> Scenario:
-    """Return ``scenario``, sometimes changed so that the store runs beside another state machine."""
-    rng = Random(f"scenario/{scenario.seed}/beside")
-    if rng.random() >= _BESIDE_PROBABILITY:
-        return scenario
-    scenario = replace(scenario, beside=rng.choice(list(BESIDE)))
-    return _with_checkpoints(scenario) if scenario.beside == "disk" else scenario
-
-
-def _with_tight_limits(scenario: Scenario) -> Scenario:
-    """Return ``scenario``, sometimes changed so that servers restore snapshots while the state is at its limits."""
-    rng = Random(f"scenario/{scenario.seed}/tight limits")
-    if rng.random() >= _TIGHT_LIMITS_PROBABILITY:
-        return scenario
-    snapshots = {"snapshot_interval": 0.2, "snapshot_threshold": 3, "trailing_logs": rng.choice([0, 3])}
-    faults = FaultSpec(TightLimits.name, 1.0, 0.5), FaultSpec(Crash.name, 1.5, 0.3)
-    return replace(scenario, config={**scenario.config, **snapshots}, faults=(*scenario.faults, *faults))
 
 
 def _with_episodes(scenario: Scenario, probability: float, kind: str = Episodes.name) -> Scenario:
@@ -723,7 +462,7 @@ class RunResult:
         events: The most recent events, as (virtual time, thread, event, ...) tuples.
         strikes: A (fault number, injection number) pair for every fault injection.
         begun: For each client, the number of the last operation that it started.
-        history: The clients' operations and their results. Empty unless the workload is core or on-disk.
+        history: The clients' operations and their results.
     """
 
     scenario: Scenario
@@ -785,66 +524,84 @@ def run_scenario(
         recorder: A recorder that traces the run.
 
     Raises:
-        ConfigError: If the state machine cannot be created, or the workload has its own.
+        ConfigError: If the state machine cannot be created.
     """
-    if fsm is not None:
-        _check_accepts_fsm(scenario.workload)
-    if fsm is None and not scenario.fsm and scenario.workload == "on-disk":
-        fsm = on_disk_with_sessions
-    with lowered(scenario.low_thresholds):
-        result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
+    if fsm is None and scenario.fsm:
+        fsm = load_fsm(scenario.fsm)
+    result = WORKLOADS[scenario.workload].run(scenario, fsm, recorder)
     gc.collect()  # Collect only now that the cluster is unreachable; collecting earlier would scan it twice.
     return result
 
 
-def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) -> RunResult:
-    new_cluster: Callable[..., SimCluster] = partial(SimCluster, fsm=fsm)
-    if scenario.workload == "service":
-        new_cluster = partial(ServiceCluster, beside=scenario.beside)
-    elif scenario.workload == "releases":
-        new_cluster = CarelessCluster if scenario.short else partial(ReleaseCluster, seconds=scenario.seconds)
-    elif scenario.workload == "divergence":
-        new_cluster = partial(DivergenceCluster, seconds=scenario.seconds)
-    cluster: SimCluster = new_cluster(
-        scenario.servers,
-        scenario.seed,
-        config=scenario.make_config(),
-        faults=scenario.make_faults(),
-        policy=scenario.make_policy(),
-        preempt_lines=scenario.preempt_lines,
-        recorder=recorder,
-        limits=scenario.make_limits(),
-    )
-    cluster._is_short = scenario.short
-    failure: Exception | None = None
-    try:
-        for client in scenario.clients:
-            left_out = () if client.only is None else _AllBut(client.only)
-            cluster.client(client.rate, client.keys, client.burst, left_out, haste=client.haste)
-            if client.forward and cluster.clients:
-                cluster.clients[-1].forwards = True
-        cluster.run(scenario.seconds)
-        cluster.check()
-    except Exception as error:
-        failure = error
-    scheduler = cluster.scheduler
-    service = cluster if isinstance(cluster, ServiceCluster) else None
-    result = RunResult(
-        scenario=scenario,
-        digest=scheduler.digest,
-        steps=scheduler.steps,
-        virtual_seconds=scheduler.time,
-        real_seconds=cluster.real_seconds,
-        operations=len(cluster.history) + len(cluster.commands) if service is None else len(service.records),
-        coverage=dict(cluster.checker.coverage),
-        failure=failure,
-        events=list(scheduler.events),
-        strikes=list(cluster.strikes),
-        begun=[client.last_started for client in (cluster.clients if service is None else service.actors)],
-        history=list(cluster.history),
-    )
-    cluster._stop_threads()
-    return result
+class Workload:
+    """A kind of cluster and clients on which scenarios run. This class is internal."""
+
+    def __init__(self, default_fsm: Callable[[], FSM] = KvFsm) -> None:
+        self._default_fsm = default_fsm
+
+    def check(self, scenario: Scenario) -> None:
+        """Raise ConfigError unless this workload can run ``scenario``."""
+        if scenario.beside or scenario.low_thresholds:
+            raise ConfigError("beside and low_thresholds must be empty. Draw the scenario again")
+
+    def run(self, scenario: Scenario, fsm: Callable[[], FSM] | None, recorder: Recorder | None) -> RunResult:
+        """Run ``scenario`` as ``run_scenario`` describes."""
+        cluster = self._new_cluster(
+            scenario,
+            fsm,
+            config=scenario.make_config(),
+            faults=scenario.make_faults(),
+            policy=scenario.make_policy(),
+            preempt_lines=scenario.preempt_lines,
+            recorder=recorder,
+            limits=scenario.make_limits(),
+        )
+        cluster._is_short = scenario.short
+        failure: Exception | None = None
+        try:
+            for client in scenario.clients:
+                left_out = () if client.only is None else _AllBut(client.only)
+                cluster.client(client.rate, client.keys, client.burst, left_out, haste=client.haste)
+                if client.forward and cluster.clients:
+                    cluster.clients[-1].forwards = True
+            cluster.run(scenario.seconds)
+            cluster.check()
+        except Exception as error:
+            failure = error
+        scheduler = cluster.scheduler
+        operations, begun = cluster._client_progress()
+        result = RunResult(
+            scenario=scenario,
+            digest=scheduler.digest,
+            steps=scheduler.steps,
+            virtual_seconds=scheduler.time,
+            real_seconds=cluster.real_seconds,
+            operations=operations,
+            coverage=dict(cluster.checker.coverage),
+            failure=failure,
+            events=list(scheduler.events),
+            strikes=list(cluster.strikes),
+            begun=begun,
+            history=list(cluster.history),
+        )
+        cluster._stop_threads()
+        return result
+
+    def _new_cluster(self, scenario: Scenario, fsm: Callable[[], FSM] | None, **options: Any) -> SimCluster:
+        return SimCluster(
+            scenario.servers, scenario.seed, self._default_fsm if fsm is None else fsm, **options
+        )
+
+
+WORKLOADS = {"core": Workload(), "on-disk": Workload(on_disk_with_sessions)}
+"""The workloads, keyed by the names used in scenarios. The project's own fuzzer adds to this table."""
+
+
+def find_workload(name: object) -> Workload:
+    """Return the named workload, or raise ConfigError. This function is internal."""
+    if not isinstance(name, str) or name not in WORKLOADS:
+        raise ConfigError(f"unknown workload {name!r}; the workloads are {', '.join(WORKLOADS)}")
+    return WORKLOADS[name]
 
 
 class _AllBut(Container[int]):
@@ -892,12 +649,6 @@ def _check_number(subject: str, value: Any, unit: str) -> None:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if not is_number or not isfinite(value) or value <= 0:
         raise ConfigError(f"{subject} must be a positive number of {unit}, got {value!r}")
-
-
-def _check_thresholds(groups: Any) -> None:
-    known = tuple(LOW_THRESHOLDS)
-    if not isinstance(groups, tuple) or not all(group in known for group in groups):
-        raise ConfigError(f"low_thresholds must list only the groups {', '.join(known)}, got {groups!r}")
 
 
 def _check_only(subject: str, only: Iterable[int] | None) -> None:

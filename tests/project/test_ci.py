@@ -8,7 +8,7 @@ import subprocess
 import pytest
 import yaml
 
-from pyraft.testing.scenario import WORKLOADS
+from tests.fuzz.workloads import WORKLOADS
 from tests.support.project import PROJECT
 
 RECORDER = """#!/bin/sh

@@ -3,8 +3,8 @@
 from functools import partial
 
 from pyraft import Client
-from pyraft.testing.service.cluster import ServiceCluster
-from pyraft.testing.service.link import SimHttpTransport
+from tests.fuzz.service.cluster import ServiceCluster
+from tests.fuzz.service.link import SimHttpTransport
 
 
 class ClientScript(ServiceCluster):

@@ -4,8 +4,8 @@ import pytest
 
 from pyraft import Config
 from pyraft.testing import Violation
-from pyraft.testing.liveness.final import FinalChecks
 from pyraft.testing.sim_kv import encode_command
+from tests.fuzz.liveness.final import ThoroughChecks
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 
@@ -43,7 +43,7 @@ def check_outcome(cluster):
     ``cluster.check()`` also puts the healed cluster through load and further failures, which cost several
     times as much as a typical test.
     """
-    checks, timeout = FinalChecks(cluster), 60.0
+    checks, timeout = ThoroughChecks(cluster), 60.0
     cluster.stop_faults()
     checks.check_liveness(timeout)
     if cluster.clients:

@@ -10,8 +10,6 @@ The situation names are the keys of the public ``RunResult.coverage``, so their 
 The docstring of invariants.py lists the invariants that are checked during a run.
 """
 
-from collections.abc import Mapping
-
 from ...core.rules.election import HardState, majority
 from ...core.state.node_state import HARD_STATE_KEY, RaftState
 from ...errors import (
@@ -70,9 +68,6 @@ SITUATIONS: dict[str, str] = {
     "leader stepped down: slow write": "a write to the leader's disk took longer than the election timeout",
     "leader crashed": "the leader's process or machine crashed",
     "leader frozen past its lease": "a leader resumed after being paused for longer than its lease",
-    "leader lost for good": (
-        "a leader failed permanently after the faults ended, and the others had to continue"
-    ),
     "leader shut down in good order": "shutdown() was called on a leader",
     "answer for an ended leadership": (
         "a follower accepted a request from a leader that had since stepped down"
@@ -253,11 +248,6 @@ class Coverage(dict[str, int]):
         if situation not in SITUATIONS and situation not in WINDOWS:
             raise ConfigError(f"unknown situation {situation!r}: add it to SITUATIONS with a description")
         self[situation] = self.get(situation, 0) + 1
-
-
-def never_reached(counts: Mapping[str, int]) -> list[str]:
-    """Return the situations that have no count in ``counts``, in table order."""
-    return [situation for situation in SITUATIONS if not counts.get(situation)]
 
 
 class _Link:

@@ -19,7 +19,7 @@ from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.server import SimServer
 from .by_index import ByIndex, last_common_index
 from .coverage import CoverageObserver
-from .election import CandidacyChecker, VoteChecker
+from .election import VoteChecker
 from .fsm import RestoreChecker
 from .membership import MembershipChecker
 from .state import (
@@ -34,7 +34,11 @@ from .state import (
     stored_checkpoint,
     stored_hard_state,
 )
-from .timing import TimingChecker
+from .timing import Timekeeper
+
+
+class _Messages(Protocol):
+    def campaign_started(self, server: str, term: int) -> None: ...
 
 
 class _Checkers(Observations, Protocol):
@@ -43,9 +47,11 @@ class _Checkers(Observations, Protocol):
     coverage_observer: CoverageObserver
     restores: RestoreChecker
     snapshots: SnapshotChecker
-    timing: TimingChecker
+    timing: Timekeeper
     votes: VoteChecker
-    candidacies: CandidacyChecker
+
+    @property
+    def messages(self) -> _Messages: ...
 
     @property
     def membership(self) -> MembershipChecker: ...
@@ -307,12 +313,8 @@ class DiskChecker:
         if self._cluster.is_recovering:
             self._checker.votes.recovering(server, hard_state)
         is_campaigning = seen.role is RaftState.CANDIDATE and hard_state.voted_for == server
-        if is_campaigning and hard_state.term > previous.term and self._uses_pre_votes(server):
-            self._checker.candidacies.check_pre_vote_quorum(server, seen, hard_state.term)
+        if is_campaigning and hard_state.term > previous.term:
+            self._checker.messages.campaign_started(server, hard_state.term)
         self._checker.votes.saved(server, seen, hard_state, self._observed.committed)
         self._checker.coverage_observer.voted(hard_state, previous)
         seen.hard_state = hard_state
-
-    def _uses_pre_votes(self, server: str) -> bool:
-        raft = self._cluster.servers[server].raft
-        return raft is not None and bool(raft._node.context.config.pre_vote)

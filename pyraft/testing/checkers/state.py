@@ -14,7 +14,7 @@ tests/unit/snapshots/test_file_store_crashes.py.
 The docstring of invariants.py lists the invariants and their IDs.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from hashlib import blake2b
@@ -491,11 +491,6 @@ _WINDOW_NAMES: dict[tuple[DurableStep, DurableStep | None], str] = {
 
 WINDOWS: dict[str, str] = dict(zip(_WINDOW_NAMES.values(), _ADJACENT_STEPS.values(), strict=True))
 """A description of each crash window, by coverage name."""
-
-
-def never_hit(counts: Mapping[str, int]) -> list[str]:
-    """Return the crash windows that have no count in ``counts``, in table order."""
-    return [window for window in WINDOWS if not counts.get(window)]
 
 
 def classify_step(transaction: Transaction, previous: DurableStep | None) -> DurableStep | None:

@@ -10,15 +10,6 @@ from typing import NamedTuple
 
 from ...errors import ConfigError
 from . import disk, election, membership, network, process, replication, restore, snapshot, threads
-from .aimed.ambush import Ambush
-from .aimed.errands import Errands
-from .aimed.lasting import Lasting
-from .aimed.maintenance import Maintenance
-from .aimed.overload import Overload
-from .aimed.priorities import Priorities
-from .aimed.rivals import Rivals
-from .aimed.swapped_disk import SwappedDisk
-from .aimed.wrong_address import WrongAddress
 from .base import Fault
 from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders, MinimalStore
 from .episodes import Episodes, OneEpisode
@@ -84,33 +75,10 @@ STANDALONE: tuple[type[Fault], ...] = (
     membership.VerifyStates,
     Episodes,
     OneEpisode,
-    Ambush,
-    Lasting,
-    Errands,
-    Overload,
-    Priorities,
-    WrongAddress,
-    SwappedDisk,
-    Rivals,
-    Maintenance,
     CrashAtPoint,
     MinimalStore,
 )
 """Fault classes outside all profiles. The other ``draw_*`` functions add them, or they run alone."""
-
-_BY_NAME = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE)}
-
-
-def by_name(name: str) -> type[Fault]:
-    """Return the fault class with the given name.
-
-    Raises:
-        ConfigError: No fault has this name. The message lists the valid names.
-    """
-    kind = _BY_NAME.get(name)
-    if kind is None:
-        raise ConfigError(f"unknown fault {name!r}; choose from {', '.join(_BY_NAME)}")
-    return kind
 
 
 class Profile(NamedTuple):

@@ -203,9 +203,7 @@ class BaseCluster:
                 f"{' frozen' if server.is_frozen else ''}{f' failure={raft.failure}' if raft.failure else ''}"
             )
         if self.current_leader() is None:
-            running = [server.id for server in self.servers.values() if server.is_serving]
-            responses = self.checker.messages.vote_responses.lines(running)
-            lines += ["no leader; latest vote responses:", *responses] if responses else []
+            lines += self.checker.messages.explain_no_leader()
         return "\n".join(lines)
 
     # -- operations ------------------------------------------------------------------------------

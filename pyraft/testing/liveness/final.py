@@ -5,17 +5,10 @@ counters at zero and no pending calls.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from dataclasses import replace
-from itertools import chain
-from typing import Any
 
 from ...core.rules.bootstrap import is_caught_up
 from ...core.rules.election import LogPosition, predates_catch_up
-from ...core.state.node_state import RaftState
-from ...errors import CommandTooLargeError, EnqueueTimeoutError, RaftError
-from ...log import Log
-from ...transport._snapshot_stream import DEAD_SECONDS
+from ...errors import RaftError
 from ..checkers.futures import ApiCallKind
 from ..harness.cluster import BaseCluster
 from ..harness.on_disk import comparable_state
@@ -23,20 +16,12 @@ from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
 from ..sim.violation import Violation
 from .crash_recovery import CrashRecoveryCheck
-from .drill import LatencyCheck
-from .latency import LoadChecks
-from .leadership import LeadershipChecks, MinorityLossChecks
 
 _READ_TIMEOUT = 10.0  # Virtual seconds, on a healthy cluster.
 
 # Virtual seconds. A log may have thousands of entries that are compacted one at a time.
 _QUIESCENCE_TIMEOUT = 10.0
 _POLL_INTERVAL = 0.02
-# Further election timeouts for recovery. Without pre-votes, servers that cannot win may spoil dozens of terms.
-_IDLE_ELECTIONS = 5
-_IDLE_ELECTIONS_WITHOUT_PRE_VOTE = 100
-_BARRIER_TIMEOUT = 3.0
-_MINIMAL_LIMITS: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "max_uncommitted_entries": 1}
 
 
 class FinalChecks:
@@ -46,11 +31,6 @@ class FinalChecks:
         self._cluster = cluster
         self._checker = cluster.checker
         self._quiescence = QuiescenceCheck(cluster, cluster.checker.violate)
-        self._minority_loss = MinorityLossChecks(cluster, cluster.checker.violate)
-        self._leadership = LeadershipChecks(cluster, cluster.checker.violate)
-        self._load = LoadChecks(cluster, cluster.checker.violate)
-        self._crash_recovery = CrashRecoveryCheck(cluster)
-        self._latency = LatencyCheck(cluster, cluster.checker.violate)
 
     def check_liveness(self, timeout: float) -> None:
         """Check that a leader is elected and a new command succeeds.
@@ -76,33 +56,6 @@ class FinalChecks:
             "I14",
             f"no new command succeeded within {timeout:g} s after the faults ended\n{cluster.describe()}",
         )
-
-    def check_idle(self) -> SimServer:
-        """Check that the members catch up and resolve every future without further requests. Return the leader.
-
-        Raises:
-            Violation: If they do not.
-        """
-        cluster = self._cluster
-        elections = _IDLE_ELECTIONS if cluster.config.pre_vote else _IDLE_ELECTIONS_WITHOUT_PRE_VOTE
-        timeout = _QUIESCENCE_TIMEOUT + elections * cluster.config.election_timeout
-        deadline, grace = cluster.now + timeout, 0.0
-        while True:
-            cluster.scheduler.sleep(cluster.config.heartbeat_timeout / 5)
-            problem: str | None = "not every member has caught up with a leader"
-            if self._all_caught_up() and (leader := cluster.current_leader()) is not None:
-                members = self._checker.voter_sets.member_servers()
-                problem = next(chain.from_iterable(map(self._quiescence.pending_calls, members)), None)
-                if problem is None:
-                    return leader
-            if cluster.network.has_dead_snapshots:
-                grace = DEAD_SECONDS
-            if cluster.now > deadline + grace:
-                raise Violation("rest", f"the faults have ended and the cluster is idle, but {problem}")
-
-    def check_latency(self) -> None:
-        """Check that requests to a healthy cluster complete within a few round trips."""
-        self._latency.check_latency()
 
     def check_equal_states(self, timeout: float) -> None:
         """Check that every server applies the entire log and reaches the same state.
@@ -163,33 +116,22 @@ class FinalChecks:
         """Check that the idle cluster becomes quiescent."""
         self._quiescence.check()
 
-    def check_crash_recovery(self) -> None:
-        """Crash servers between durable steps and restart them."""
-        self._crash_recovery.check()
+    def check_latency(self) -> None:
+        """Do nothing. The project's own fuzzer measures here how quickly the healthy cluster responds."""
 
-    def check_minority_loss(self) -> None:
-        """Check that the cluster keeps working after it loses a minority of its voters."""
-        self._minority_loss.check_one_way_partition()
-        self._minority_loss.check_permanent_failures()
+    def check_further_failures(self, timeout: float) -> None:
+        """Crash servers between durable steps, and check that they restart with equal states."""
+        CrashRecoveryCheck(self._cluster).check()
+        self.check_equal_states(timeout)
+        self.check_quiescence()
 
-    def check_resumed_leader(self) -> None:
-        """Check that a deposed leader handles calls correctly when it resumes from a long pause."""
-        self._load.check_resumed_leader()
-
-    def check_leadership(self) -> None:
-        """Check that leadership is stable and can be transferred. This may remove servers from the cluster."""
-        self._leadership.check()
-
-    def check_shutdown(self, under_load: bool = True) -> None:
+    def check_shutdown(self) -> None:
         """Check that every server shuts down on request and leaves no threads or pending futures.
 
         Raises:
             Violation: If a server leaves any, or had stopped itself without a valid reason.
         """
-        cluster = self._cluster
-        if under_load:
-            self._latency.check_shutdown_under_load()
-        for server in cluster.servers.values():
+        for server in self._cluster.servers.values():
             if server.raft is None or not server.is_up:
                 continue
             self._checker.shutdowns.check_failure(server)
@@ -212,42 +154,6 @@ class QuiescenceCheck:
             if cluster.now >= deadline:
                 self._on_violation("rest", f"the cluster is idle, but {problem}")
             cluster.run(_POLL_INTERVAL)
-        self._check_unapplied()
-        self._check_command_limit()
-
-    def _check_command_limit(self) -> None:
-        """Check that a command is rejected if only its extensions take it over ``max_command_bytes``."""
-        cluster = self._cluster
-        leader = cluster.leader()
-        # apply_log ignores the encoding, and computing it would copy many megabytes.
-        command = Log(data=b"?", extensions=bytes(cluster.config.max_command_bytes), encoded=b"")
-        with suppress(CommandTooLargeError, ServerDownError):
-            leader.raft.apply_log(command, 0.0)
-            self._on_violation("limit", f"{leader.id} accepted a command that exceeds max_command_bytes")
-            cluster.run(0)
-
-    def _check_unapplied(self) -> None:
-        """Check that the leader's counters of unapplied entries are back at zero.
-
-        With the limits set to their minimum, the leader accepts a barrier only if those counters are zero.
-        """
-        leader = self._cluster.leader()
-        context = leader.raft._node.context
-        config, context.config = context.config, replace(context.config, **_MINIMAL_LIMITS)
-        try:
-            leader.raft.barrier(_BARRIER_TIMEOUT).result(_BARRIER_TIMEOUT)
-        except TimeoutError, EnqueueTimeoutError:
-            if leader.raft.state is RaftState.LEADER:
-                self._on_violation(
-                    "rest",
-                    f"the cluster is idle, but {leader.id} is still waiting for its state machine to "
-                    "apply entries",
-                )
-                self._cluster.run(0)
-        except RaftError, ServerDownError:
-            pass  # Leadership changed.
-        finally:
-            context.config = config
 
     def _cluster_problems(self) -> Iterator[str]:
         members = self._cluster.checker.voter_sets.member_servers()

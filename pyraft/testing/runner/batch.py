@@ -340,8 +340,8 @@ class ProgressDisplay:
         self._print(
             f"seed {report.seed} failed: {report.failure}\n"
             + "".join(f"  | {line}\n" for line in details)
-            + f"  replay:   python -m pyraft.testing replay {arguments}\n"
-            + f"  shrink:   python -m pyraft.testing shrink {arguments}"
+            + f"  replay:   {options.program} replay {arguments}\n"
+            + f"  shrink:   {options.program} shrink {arguments}"
         )
 
     def tick(self, batch: SeedBatch) -> None:

@@ -75,6 +75,9 @@ _WRAPPER_MODULES = (
 )
 """Standard library modules that act on behalf of their caller. A guarded call is attributed to that caller."""
 
+SIMULATOR_PREFIXES = ["pyraft.testing."]
+"""The prefixes of the simulator's own modules, which the guards trust. The project's own fuzzer adds its prefix."""
+
 _task_by_thread: dict[int, GuardedTask] = {}
 
 
@@ -182,7 +185,7 @@ def _is_in_on_disk_fsm(frame: FrameType | None) -> bool:
 
 def _is_exempt(caller: FrameType) -> bool:
     module = _module_name(caller)
-    if module.startswith("pyraft.testing.") or module.partition(".")[0] in sys.stdlib_module_names:
+    if module.startswith(tuple(SIMULATOR_PREFIXES)) or module.partition(".")[0] in sys.stdlib_module_names:
         return True
     frame: FrameType | None = caller
     while frame is not None:
@@ -253,7 +256,10 @@ def find_imported_names(modules: Iterable[str], only_locks: bool = False) -> lis
 
 
 def _is_stdlib_or_pyraft(module: str) -> bool:
-    return module.startswith("pyraft.") or module.partition(".")[0] in sys.stdlib_module_names
+    return (
+        module.startswith(("pyraft.", *SIMULATOR_PREFIXES))
+        or module.partition(".")[0] in sys.stdlib_module_names
+    )
 
 
 def install_guards(imported_names: Iterable[_Patch]) -> None:

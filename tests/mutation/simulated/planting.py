@@ -90,8 +90,10 @@ def copy_library(target: Path, mutant: Mutant | None = None) -> None:
 
 
 def library_digest() -> str:
-    """Return a digest of all the library's source files."""
+    """Return a digest of the source files of the library and of the fuzzer."""
     digest = blake2b(digest_size=8)
-    for path in sorted((PROJECT / "pyraft").rglob("*.py")):
+    for path in sorted(
+        path for folder in ("pyraft", "tests/fuzz") for path in (PROJECT / folder).rglob("*.py")
+    ):
         digest.update(path.relative_to(PROJECT).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
     return digest.hexdigest()

@@ -251,7 +251,8 @@ class Runner:
             [] if mode == "calm" else [str(first), str(end), str(self._seconds), workload, str(limit)]
         )
         with self._slot() as slot:
-            environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONHASHSEED": "0", "WORKER": str(slot)}
+            path = os.pathsep.join([str(copy), str(PROJECT)])  # The project supplies tests.fuzz.
+            environment = {**os.environ, "PYTHONPATH": path, "PYTHONHASHSEED": "0", "WORKER": str(slot)}
             process = subprocess.Popen(
                 [sys.executable, str(_WORKER), *arguments],
                 stdout=subprocess.PIPE,

@@ -1,10 +1,10 @@
 """Run seeds against one copy of the library, which must be first on the import path.
 
-    PYTHONPATH=<copy> python worker.py <copy> short|long <first> <end> <seconds> <workload> <limit>
-    PYTHONPATH=<copy> python worker.py <copy> calm
+    PYTHONPATH=<copy>:<project> python worker.py <copy> short|long <first> <end> <seconds> <workload> <limit>
+    PYTHONPATH=<copy>:<project> python worker.py <copy> calm
 
 The worker prints one line of JSON per seed and exits after the first failure. It is run as a script rather
-than a module, so that the copy is the only version of the library on the path.
+than a module, so that the working directory does not precede the copy on the path.
 """
 
 import gc
@@ -21,8 +21,9 @@ import pyraft
 from pyraft.errors import RaftError
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.invariants import Violation
-from pyraft.testing.scenario import draw_scenario, run_scenario
+from pyraft.testing.scenario import run_scenario
 from pyraft.testing.sim.tasks import SimulationError
+from tests.fuzz.scenarios import draw_scenario
 
 _DETECTED = (Violation, SimulationError, TimeoutError, RaftError)
 """The errors that count as catching a mutant: violations, simulation errors, timeouts and Raft errors."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft.testing.checkers.availability import AvailabilityChecker
+from tests.fuzz.checkers.availability import AvailabilityChecker
 from tests.support.simulated import QUICK
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
-from pyraft.testing.checkers.state import WINDOWS, never_hit
+from pyraft.testing.checkers.state import WINDOWS
 from pyraft.testing.faults.corner_cases import CrashAfterSnapshot, CrashBetweenSteps
 from pyraft.testing.faults.replication import CutNewLeader
 from pyraft.testing.runner.batch import Totals, summary
@@ -18,7 +18,7 @@ def test_crashes_hit_every_window():
     faults = [CrashBetweenSteps(0.01, 1000.0), CutNewLeader(0.5, 1.0), CrashAfterSnapshot(1.0, 1.0)]
     with SimCluster(3, 12, config=SHORT_LOGS, limits=Limits(compact_entries=2), faults=faults) as cluster:
         cluster.client(rate=50)
-        cluster.run_until(lambda: not never_hit(cluster.checker.coverage), 60)
+        cluster.run_until(lambda: WINDOWS.keys() <= cluster.checker.coverage.keys(), 60)
 
 
 def test_summary_lists_crash_windows_that_were_never_hit():

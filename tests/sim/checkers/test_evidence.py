@@ -20,12 +20,12 @@ from pyraft.errors import FSMFailedError, StorageError
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.checkers.futures import ApiCallKind
-from pyraft.testing.faults.aimed.errands import Errands
-from pyraft.testing.faults.aimed.false_start import false_start
-from pyraft.testing.faults.aimed.triggers import Rule, Triggers
 from pyraft.testing.faults.network import links_between
-from pyraft.testing.harness.requests import Requests
 from pyraft.testing.sim.stores import SimSnapshotStore
+from tests.fuzz.aimed.errands import Errands
+from tests.fuzz.aimed.false_start import false_start
+from tests.fuzz.aimed.requests import Requests
+from tests.fuzz.aimed.triggers import Rule, Triggers
 
 
 class Script:

@@ -8,10 +8,10 @@ import pytest
 from pyraft.core.leader import check_quorum
 from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.testing import Violation
-from pyraft.testing.liveness.lasting import TIMEOUTS, LastingFault, LastingFaultCheck
 from pyraft.testing.scenario import Scenario, run_scenario
-from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.sim.network import SimTransport
+from tests.fuzz.liveness.lasting import TIMEOUTS, LastingFault, LastingFaultCheck
+from tests.fuzz.service.cluster import ServiceCluster
 
 STALLS = [LastingFault.HUNG_DISK, LastingFault.HUNG_FSM, LastingFault.LARGE_MESSAGES_LOST]
 

@@ -10,7 +10,7 @@ from pyraft.core.leader.peers import Peers
 from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.roles.follower import Follower
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.liveness.leadership import LeadershipChecks
+from tests.fuzz.liveness.leadership import LeadershipChecks
 
 CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, pre_vote=False)
 

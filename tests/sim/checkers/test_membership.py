@@ -15,11 +15,11 @@ from pyraft.core.reads.rounds import ReadIndexRounds
 from pyraft.core.rules.membership import Configurations
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.futures import ApiCallKind
-from pyraft.testing.checkers.timing import TimingChecker
 from pyraft.testing.faults import recovering
 from pyraft.testing.faults.membership import AskAtThaw
 from pyraft.testing.harness.calls import call_api
 from pyraft.testing.sim_kv import OnDiskKvFsm, encode_command
+from tests.fuzz.checkers.timing import TimingChecker
 from tests.support.simulated import QUICK, assert_violation
 
 PUT = encode_command("x", ("put", "1"))

@@ -6,8 +6,8 @@ from pyraft.errors import StateFullError
 from pyraft.store._keys.table import KeyTable
 from pyraft.store._retries.session_table import SessionTable
 from pyraft.testing import Violation
-from pyraft.testing.service.cluster import ServiceCluster
-from pyraft.testing.service.limits import TightLimits
+from tests.fuzz.service.cluster import ServiceCluster
+from tests.fuzz.service.limits import TightLimits
 
 
 def test_clients_are_rejected_at_tight_limits_and_recover_afterwards():

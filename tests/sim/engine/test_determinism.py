@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 
 from pyraft.testing import SimCluster, draw_faults
-from pyraft.testing.service.cluster import ServiceCluster
+from tests.fuzz.service.cluster import ServiceCluster
 
 PROGRAM = """
 from tests.sim.engine.test_determinism import digest, trace

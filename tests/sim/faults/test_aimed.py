@@ -23,13 +23,14 @@ from pyraft.core.roles.follower import Follower
 from pyraft.core.state.events import CommandsForwarded
 from pyraft.core.state.generations import KnownGenerations
 from pyraft.core.state.lease_grant import LeaseGrant
-from pyraft.testing import Scenario, SimCluster, draw_scenario, run_scenario
-from pyraft.testing.faults.aimed import wrong_address
-from pyraft.testing.faults.aimed.triggers import Rule, Triggers
+from pyraft.testing import Scenario, SimCluster, run_scenario
 from pyraft.testing.faults.episodes.scripts import SCRIPTS
-from pyraft.testing.harness.thresholds import LOW_THRESHOLDS, lowered
-from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.transport import base
+from tests.fuzz.aimed import wrong_address
+from tests.fuzz.aimed.triggers import Rule, Triggers
+from tests.fuzz.options import FuzzOptions
+from tests.fuzz.scenarios import draw_scenario
+from tests.fuzz.thresholds import LOW_THRESHOLDS, lowered
 
 
 def drawn(fault, number, **options):
@@ -38,9 +39,9 @@ def drawn(fault, number, **options):
 
 
 def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
-    assert 900 < sum(ScenarioOptions(seconds=5).scenario(seed).short for seed in range(1000)) < 1000
+    assert 900 < sum(FuzzOptions(seconds=5).scenario(seed).short for seed in range(1000)) < 1000
     for options in ({"long": 1}, {"faults": ("crash",)}, {"clients": 2}, {"config": ()}):
-        assert not any(ScenarioOptions(**options).scenario(seed).short for seed in range(20))
+        assert not any(FuzzOptions(**options).scenario(seed).short for seed in range(20))
     with pytest.raises(ConfigError, match="long"):
         draw_scenario(1, long=2)
 
@@ -79,7 +80,7 @@ def test_ambush_works_with_any_number_of_servers(servers):
 
 @pytest.mark.parametrize("fault", ["errands", "priorities", "overload", "wrong address"])
 def test_fault_with_tight_bounds_gets_its_settings_when_it_is_selected(fault):
-    result = run_scenario(ScenarioOptions(servers=3, faults=(fault,)).scenario(1))
+    result = run_scenario(FuzzOptions(servers=3, faults=(fault,)).scenario(1))
 
     assert result.failure is None and len(result.strikes) == 1
 

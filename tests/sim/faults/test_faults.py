@@ -13,7 +13,7 @@ from pyraft.testing import KvFsm, Violation, draw_faults
 from pyraft.testing.faults.disk import LostDisk
 from pyraft.testing.faults.network import BridgePartition, FlappingPartition, HalfDeafLeader
 from pyraft.testing.faults.process import FreezeAll, HeldAfterClockRead, RaisingFsm, RestartStorm, SlowRestart
-from pyraft.testing.faults.profiles import EXPERIMENTS, KINDS, PROFILES, by_name
+from pyraft.testing.faults.profiles import EXPERIMENTS, KINDS, PROFILES
 from pyraft.testing.faults.replication import (
     CrashBeforeAck,
     CrashInSnapshot,
@@ -26,6 +26,7 @@ from pyraft.testing.faults.replication import (
     ThawAtCommit,
     TwoLogs,
 )
+from pyraft.testing.scenario import KIND_OF, FaultSpec
 from pyraft.testing.sim.disk import SimDisk
 from pyraft.testing.sim.runtime import SimRuntime
 from pyraft.testing.sim.scheduler import Scheduler
@@ -391,13 +392,13 @@ def test_invalid_interval_or_duration_is_rejected(kind, what, seconds):
 
 @pytest.mark.parametrize("name", ["x", "", "Crash", None])
 def test_unknown_fault_error_lists_the_known_faults(name):
-    with pytest.raises(ConfigError, match=r"unknown fault .*; choose from .*crash.*two logs"):
-        by_name(name)
+    with pytest.raises(ConfigError, match=r"unknown fault .*; the faults are .*crash.*two logs"):
+        FaultSpec(name)
 
 
 def test_every_fault_has_a_name_and_a_docstring():
     for kind in (*KINDS, *EXPERIMENTS):
-        assert by_name(kind.name) is kind
+        assert KIND_OF[kind.name] is kind
         assert kind.__doc__
 
 

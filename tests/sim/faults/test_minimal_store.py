@@ -8,9 +8,10 @@ from pyraft import LogStore
 from pyraft.testing import SimCluster
 from pyraft.testing.faults import ask_for_snapshot
 from pyraft.testing.faults.corner_cases import MinimalStore
-from pyraft.testing.scenario import WORKLOADS, draw_scenario
 from pyraft.testing.sim.stores import MinimalSimStore
 from pyraft.testing.sim.violation import Violation
+from tests.fuzz.scenarios import draw_scenario
+from tests.fuzz.workloads import WORKLOADS
 from tests.support.simulated import QUICK, check_outcome
 
 CRASHED = "crash between truncation and append"

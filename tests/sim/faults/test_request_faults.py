@@ -7,7 +7,7 @@ from pyraft.client import session
 from pyraft.client.http.transport import HttpResponse
 from pyraft.server.gateway.session_expiry import SessionExpiry
 from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, run_scenario
-from pyraft.testing.service.cluster import ServiceCluster
+from tests.fuzz.service.cluster import ServiceCluster
 
 TIMEOUTS = {"heartbeat_timeout": 0.5, "election_timeout": 0.5, "leader_lease_timeout": 0.5}
 

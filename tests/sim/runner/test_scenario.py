@@ -12,15 +12,9 @@ from pyraft.errors import ConfigError
 from pyraft.testing import KvFsm
 from pyraft.testing.faults.profiles import KINDS
 from pyraft.testing.harness.trace import Recorder
-from pyraft.testing.scenario import (
-    ClientSpec,
-    FaultSpec,
-    Scenario,
-    draw_scenario,
-    load_scenario,
-    run_scenario,
-)
+from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, load_scenario, run_scenario
 from pyraft.testing.sim import threads as workers
+from tests.fuzz.scenarios import draw_scenario
 
 NUMBERS = st.lists(st.integers(0, 500), max_size=5).map(lambda numbers: tuple(sorted(set(numbers))))
 SECONDS = st.floats(0.001, 1000.0)

@@ -28,9 +28,9 @@ from pyraft.testing.checkers.futures import ApiCallKind
 from pyraft.testing.faults.restore import restore
 from pyraft.testing.harness.calls import call_api
 from pyraft.testing.harness.on_disk import comparable_state, restored_copy
-from pyraft.testing.service.actors import EXPECTED_ERRORS, Actor
-from pyraft.testing.service.cluster import ServiceCluster
-from pyraft.testing.service.faults import BadClientLinks
+from tests.fuzz.service.actors import EXPECTED_ERRORS, Actor
+from tests.fuzz.service.cluster import ServiceCluster
+from tests.fuzz.service.faults import BadClientLinks
 
 MAX_KEYS, MAX_TOTAL_BYTES = 12, 3000
 TEXT_LENGTHS = 1, 150, 400

@@ -6,9 +6,9 @@ from pyraft import Config
 from pyraft.client.recipes import listing
 from pyraft.store._encoding.codec import pack, unpack
 from pyraft.testing import Violation
-from pyraft.testing.harness.thresholds import lowered
-from pyraft.testing.service.actors import KeyUser, Reader
-from pyraft.testing.service.cluster import ServiceCluster
+from tests.fuzz.service.actors import KeyUser, Reader
+from tests.fuzz.service.cluster import ServiceCluster
+from tests.fuzz.thresholds import lowered
 
 
 class ListingCluster(ServiceCluster):

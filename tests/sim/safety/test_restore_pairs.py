@@ -193,7 +193,7 @@ def check_results(script, operations, settings):
         for server in script.checker.voter_sets.member_servers():
             script.crash(server, power_loss=True)
         assert converge(script, operations) == outcome
-    FinalChecks(script).check_shutdown(under_load=False)
+    FinalChecks(script).check_shutdown()
 
 
 def covering_cases():

@@ -7,9 +7,10 @@ from random import Random
 import pytest
 
 from pyraft import ConfigError
-from pyraft.testing.releases.careless import CarelessCluster
-from pyraft.testing.releases.edits import EDITS, Code, draw_call
-from pyraft.testing.scenario import FaultSpec, Scenario, draw_scenario, run_scenario
+from pyraft.testing.scenario import FaultSpec, Scenario, run_scenario
+from tests.fuzz.releases.careless import CarelessCluster
+from tests.fuzz.releases.edits import EDITS, Code, draw_call
+from tests.fuzz.scenarios import draw_scenario
 
 OLD = Code(is_sqlite=False)
 SECOND = OLD._replace(previous=OLD, has_migrate=True)

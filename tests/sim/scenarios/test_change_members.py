@@ -15,9 +15,9 @@ from pyraft import (
 )
 from pyraft.messages import AskResponse
 from pyraft.testing import faults as f
-from pyraft.testing.service.actors import ROLES
-from pyraft.testing.service.cluster import ServiceCluster
-from pyraft.testing.service.faults import ReplaceVoters
+from tests.fuzz.service.actors import ROLES
+from tests.fuzz.service.cluster import ServiceCluster
+from tests.fuzz.service.faults import ReplaceVoters
 from tests.support.simulated import QUICK, addresses, roles
 
 

@@ -41,7 +41,7 @@ class Service(ClientScript):
 
 @pytest.fixture
 def service(monkeypatch):
-    monkeypatch.setattr("pyraft.testing.service.frontend.Store", SlowStore)
+    monkeypatch.setattr("tests.fuzz.service.frontend.Store", SlowStore)
     with Service(3, 1, Config()) as service:
         service.prepare()
         yield service
@@ -114,7 +114,7 @@ def overload_with_very_slow_commands(service):
 
 @pytest.mark.slow
 def test_overload_with_very_slow_commands_leaves_few_outcomes_unknown(monkeypatch):
-    monkeypatch.setattr("pyraft.testing.service.frontend.Store", SlowStore)
+    monkeypatch.setattr("tests.fuzz.service.frontend.Store", SlowStore)
     runs = []
     for seed in range(1, 9):
         with Service(3, seed, Config()) as service:

@@ -13,8 +13,8 @@ import pytest
 
 from pyraft import Client, Config
 from pyraft.store import commands
-from pyraft.testing.service.cluster import ServiceCluster
-from pyraft.testing.service.link import SimHttpTransport
+from tests.fuzz.service.cluster import ServiceCluster
+from tests.fuzz.service.link import SimHttpTransport
 
 pytestmark = pytest.mark.quick
 

@@ -9,7 +9,7 @@ from pyraft import Config, Configuration
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import commands
 from pyraft.store._sessions.internals import StoreInternals
-from pyraft.testing.service.cluster import ServiceCluster
+from tests.fuzz.service.cluster import ServiceCluster
 from tests.support.simulated import QUICK, follower
 
 pytestmark = pytest.mark.usefixtures(

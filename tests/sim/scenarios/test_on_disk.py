@@ -14,9 +14,10 @@ from pyraft.testing.conformance.common import captured_bytes
 from pyraft.testing.faults import Crash, CrashAll
 from pyraft.testing.faults.restore import restore
 from pyraft.testing.harness.calls import call_api
-from pyraft.testing.runner.options import ScenarioOptions
-from pyraft.testing.scenario import draw_scenario, run_scenario
+from pyraft.testing.scenario import run_scenario
 from pyraft.testing.sim_kv import OnDiskKvFsm
+from tests.fuzz.options import FuzzOptions
+from tests.fuzz.scenarios import draw_scenario
 from tests.support.simulated_ledger import CHECKPOINTS, CONFIG, Ledger, append, either_crash, rows
 
 BACKUP = b'{"k": "backup"}'
@@ -324,9 +325,7 @@ def test_seed_of_the_on_disk_workload(seed):
 
 
 def test_default_run_adds_the_on_disk_workload_to_every_fourth_seed():
-    workloads = [
-        [scenario.workload for scenario in ScenarioOptions(long=1).scenarios(seed)] for seed in range(4)
-    ]
+    workloads = [[scenario.workload for scenario in FuzzOptions(long=1).scenarios(seed)] for seed in range(4)]
 
     assert workloads == [["core", "service"]] * 3 + [["core", "service", "on-disk"]]
 

@@ -1,6 +1,6 @@
 """Replay the regression scenarios. Each file in ``regressions/`` was written by ``shrink``.
 
-To add a scenario, run ``python -m pyraft.testing shrink --seed N --out FILE`` with a descriptive file name in
+To add a scenario, run ``python -m tests.fuzz shrink --seed N --out FILE`` with a descriptive file name in
 ``tests/sim/scenarios/regressions/``, and describe the failure in the file's ``note`` field.
 """
 

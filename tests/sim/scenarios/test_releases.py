@@ -6,11 +6,12 @@ import pytest
 
 from pyraft import ConfigError
 from pyraft.core.snapshot.peer_streams import PeerStreams
-from pyraft.testing.releases import application
-from pyraft.testing.releases.cluster import ReleaseCluster
-from pyraft.testing.runner.options import ScenarioOptions
-from pyraft.testing.scenario import FaultSpec, Scenario, draw_scenario, run_scenario
+from pyraft.testing.scenario import FaultSpec, Scenario, run_scenario
 from pyraft.testing.sim_kv import KvFsm
+from tests.fuzz.options import FuzzOptions
+from tests.fuzz.releases import application
+from tests.fuzz.releases.cluster import ReleaseCluster
+from tests.fuzz.scenarios import draw_scenario
 from tests.support.simulated import follower
 
 
@@ -69,14 +70,14 @@ def test_state_machine_factory_is_rejected():
 
 
 def test_all_faults_are_the_supported_ones():
-    faults = ScenarioOptions(workload="releases", faults=("all",)).scenario(0).faults
+    faults = FuzzOptions(workload="releases", faults=("all",)).scenario(0).faults
 
     assert {"crash", "lost disk", "cut clients"} <= {fault.kind for fault in faults}
 
 
 @pytest.mark.parametrize(("preempt_lines", "seeds"), [(None, [4, 9]), (0.1, [])])
 def test_default_run_adds_the_workload_to_every_fifth_seed(preempt_lines, seeds):
-    options = ScenarioOptions(preempt_lines=preempt_lines, long=1)
+    options = FuzzOptions(preempt_lines=preempt_lines, long=1)
 
     assert [seed for seed in range(10) if options.scenarios(seed)[-1].workload == "releases"] == seeds
 

@@ -8,7 +8,8 @@ import os
 
 import pytest
 
-from pyraft.testing.scenario import draw_scenario, run_scenario
+from pyraft.testing.scenario import run_scenario
+from tests.fuzz.scenarios import draw_scenario
 
 SMALL = (1, 5, 9, 11)
 CHOSEN = os.environ.get("PYRAFT_SIM_SEEDS")

@@ -11,7 +11,7 @@ from pyraft.store._keys.locks_and_queues import NO_ERROR, SESSION_ENDED
 from pyraft.store._sessions.internals import StoreCursor, StoreInternals
 from pyraft.store.extensions import end_session
 from pyraft.store.versions import QUEUE_OPTIONS, QUEUE_RETRIES, raise_version
-from pyraft.testing.service.derived_state import find_difference
+from tests.fuzz.service.derived_state import find_difference
 from tests.support.sessions import Clients
 from tests.unit.store.logs import state_of
 

@@ -20,7 +20,7 @@ from pyraft.store import Store, extensions, read_answer
 from pyraft.store._encoding.codec import pack
 from pyraft.store.domain.calls import encode_call
 from pyraft.store.versions import MAX_VERSION, NewerFormatError, raise_version
-from pyraft.testing.service.derived_state import find_difference
+from tests.fuzz.service.derived_state import find_difference
 from tests.support.sessions_on_disk import Counter, Disk, Member, entry, persisted
 
 

@@ -1,0 +1,1 @@
+"""Checkers of pyraft's messages and deadlines, which observe every step of a simulated cluster."""
