@@ -5,8 +5,8 @@ The FSM thread then decides each outcome from the entries that it applies (apply
 commands in order: only one request is without a response at a time, and nothing is sent in a new term until the
 fate of every command of an earlier term is settled.
 
-The tuning is elsewhere: admission.py chooses the commands of a request, gathering.py estimates how long it should
-collect them, and bandwidth.py sets its timeout.
+The tuning is elsewhere: admission.py chooses the commands of a request, and gathering.py estimates how long it should
+collect them.
 
 A request is a header, the sizes of each command's data and extensions, and their bytes. Receivers ignore trailing
 bytes in requests and responses.
@@ -26,7 +26,6 @@ from ..channels.channel import BytesChannel
 from ..context import NodeContext
 from ..state.events import CommandsForwarded
 from .backlog import Admission
-from .bandwidth import BandwidthEstimate
 from .duplicates import DuplicateFilter
 from .forwarder import Batch, Forwarder, Pending
 from .gathering import GatherEstimate
@@ -35,6 +34,11 @@ _REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of com
 _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands appended, max_command_bytes
 _SIZES_BYTES = 8  # per command
 _OVERLOADED = "the cluster is overloaded: the timeout cannot be met. Nothing was changed; retry later"
+_MIN_BYTES_PER_SECOND, _MAX_BYTES_PER_SECOND = 16 * 1024, 1024 * 1024
+"""The range of the bandwidth that the timeout of a request assumes.
+
+A lost request holds up all later ones until its timeout, so the estimate starts high and falls with each timeout.
+"""
 
 
 class Command(Pending):
@@ -304,3 +308,24 @@ def _too_large(limit: int) -> CommandTooLargeError:
         f"the command exceeds the leader's max_command_bytes ({limit}). Split it, and use the same setting on all "
         "servers"
     )
+
+
+class BandwidthEstimate:
+    """The speed at which this server's requests reach the leader. Safety does not depend on it."""
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+        self._bytes_per_second: float = _MAX_BYTES_PER_SECOND
+
+    def timeout(self, size: int) -> float:
+        """Return the seconds that a request of ``size`` bytes may take."""
+        return self._node.config.election_timeout * 2 + size / self._bytes_per_second
+
+    def is_measurable(self, size: int) -> bool:
+        """Return whether a request of ``size`` bytes is large enough to pass to ``record``."""
+        return size > _MIN_BYTES_PER_SECOND
+
+    def record(self, size: int, sent_at: float, _: object) -> None:
+        """Allow the next request of this size four times as long as this one took to succeed or fail."""
+        seconds = max(4 * (self._node.runtime.now() - sent_at), size / _MAX_BYTES_PER_SECOND)
+        self._bytes_per_second = max(size / seconds, _MIN_BYTES_PER_SECOND)

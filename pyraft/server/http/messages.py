@@ -1,8 +1,10 @@
 """HTTP requests and responses, read with size and time limits and written in chunks."""
 
 import asyncio
+import hashlib
 import json
 import re
+from base64 import b64decode
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -14,7 +16,6 @@ from ...errors import OutcomeUnknownError
 from ...futures import RaftFuture
 from ...runtime.durations import parse_seconds
 from .deadlines import wait_for
-from .digests import DIGEST_HEADERS, BodyDigests
 
 Scope = Mapping[str, Any]
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]
@@ -40,13 +41,15 @@ _GRACE_SECONDS = 0.5
 API_PREFIX = "/v1/"
 ROOT_PATHS = ("/metrics", "/status", "/health", "/ready")
 """Routes that are also served without the prefix, where Prometheus and load balancers expect them."""
+_DIGEST_HEADERS = (b"content-digest", b"repr-digest", b"digest", b"content-md5")
+_DIGEST_ALGORITHMS = {b"sha-256": "sha256", b"sha-512": "sha512", b"sha": "sha1", b"md5": "md5"}
 _LIST_HEADERS = (
     b"if-match",
     b"if-none-match",
     b"content-encoding",
     b"transfer-encoding",
     b"tracestate",
-    *DIGEST_HEADERS,
+    *_DIGEST_HEADERS,
 )
 """Headers whose list of values may be spread over several lines (RFC 9110 §5.3)."""
 COMMON_HEADERS = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
@@ -145,7 +148,7 @@ class Request:
     _root_path = ""
     _whole_body: bytes | None = None
     _reserved = 0
-    _digests: BodyDigests | None = None
+    _digests: _BodyDigests | None = None
 
     def __init__(self, scope: Scope, receive: Receive, budget: MemoryBudget) -> None:
         self.method: str = scope["method"]
@@ -272,9 +275,9 @@ class Request:
             chunk = await self._receive_chunk()
         else:
             chunk, self.is_complete = self._whole_body, True
-        if not self.headers.keys().isdisjoint(DIGEST_HEADERS):
+        if not self.headers.keys().isdisjoint(_DIGEST_HEADERS):
             try:
-                self._digests = self._digests or BodyDigests(self.headers)
+                self._digests = self._digests or _BodyDigests(self.headers)
                 self._digests.update(chunk, self.is_complete)
             except ValueError as error:
                 raise HttpError(400, str(error)) from error
@@ -446,3 +449,57 @@ async def _write_chunks(
         await send({"type": "http.response.body", "body": b"", "more_body": False})
     finally:
         disconnected.cancel()
+
+
+class _BodyDigests:
+    """The checksums that a request declares (RFC 9530, 3230 and 1864), and those of the body so far."""
+
+    def __init__(self, headers: Mapping[bytes, bytes]) -> None:
+        """Parse the headers. Unknown algorithms are skipped if their header also lists a supported one.
+
+        Raises:
+            ValueError: If a header is malformed or has no supported algorithm.
+        """
+        self._expected = [
+            (name.decode().title(), algorithm, digest)
+            for name in _DIGEST_HEADERS
+            if name in headers
+            for algorithm, digest in _parse_digests(name, headers[name])
+        ]
+        algorithms = {algorithm for _, algorithm, _ in self._expected}
+        self._hashes = {name: hashlib.new(name, usedforsecurity=False) for name in algorithms}
+
+    def update(self, chunk: bytes, is_last: bool) -> None:
+        """Add the next chunk of the body.
+
+        Raises:
+            ValueError: If this is the last chunk and a checksum does not match.
+        """
+        for running in self._hashes.values():
+            running.update(chunk)
+        for header, algorithm, digest in self._expected if is_last else ():
+            if self._hashes[algorithm].digest() != digest:
+                raise ValueError(
+                    f"the request body does not match the {algorithm} checksum in its {header} header. "
+                    "Nothing was changed; resend the request"
+                )
+
+
+def _parse_digests(name: bytes, value: bytes) -> list[tuple[str, bytes]]:
+    """Return the algorithm and the digest of each supported checksum in a header."""
+    items = (item.partition(b"=") for item in value.split(b","))
+    pairs = [(b"md5", value)] if name == b"content-md5" else [(k.strip().lower(), v) for k, _, v in items]
+    try:
+        digests = [
+            (_DIGEST_ALGORITHMS[algorithm], b64decode(text.partition(b";")[0].strip(b": \t"), validate=True))
+            for algorithm, text in pairs
+            if algorithm in _DIGEST_ALGORITHMS
+        ]
+    except ValueError:
+        digests = []
+    if not digests:
+        raise ValueError(
+            f"the {name.decode().title()} header must have a base64 checksum (sha-256, sha-512, sha or md5), "
+            f"got {value.decode('latin-1')!r:.120}"
+        )
+    return digests
