@@ -216,7 +216,7 @@ def describe_mismatch(local: Configuration, peer: str, remote: Configuration) ->
     differences = []
     for server in sorted_by_id(Configuration({*local.servers, *remote.servers})).servers:
         local_server, remote_server = local.find(server.id), remote.find(server.id)
-        text = _describe_server_mismatch(server.id, peer, local_server, remote_server)
+        text = _describe_server_mismatch(server.id, local_server, remote_server)
         if text not in differences and local_server != remote_server:
             differences.append(text)
     return (
@@ -251,9 +251,7 @@ def describe_wait(own_id: str, pending: Collection[str]) -> str:
     )
 
 
-def _describe_server_mismatch(
-    id: str, peer: str, local_server: Server | None, remote_server: Server | None
-) -> str:
+def _describe_server_mismatch(id: str, local_server: Server | None, remote_server: Server | None) -> str:
     if remote_server is None:
         return f"{id!r} is missing there"
     if local_server is None:

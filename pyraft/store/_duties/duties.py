@@ -60,7 +60,7 @@ class Duties:
             None  # A term, and a read index from that term.
         )
         internals.guard_proposals(self._direct_calls)
-        internals.serve_duties(lambda request: self.respond(unpack(request)))
+        internals.serve_duties(lambda request: self._respond(unpack(request)))
 
     @property
     def is_paused(self) -> bool:
@@ -106,7 +106,7 @@ class Duties:
             self._confirmation = term, read
         return read.done() and read.exception() is None
 
-    def respond(self, request: Any) -> bytes | RaftFuture[bytes]:
+    def _respond(self, request: Any) -> bytes | RaftFuture[bytes]:
         """Respond to a decoded request from the duties of another member."""
         versions = self.versions
         match request:

@@ -79,8 +79,8 @@ MUTANTS = [
     Mutant(
         "partial-append-acknowledged",
         "core/rpc_handlers.py",
-        "request, list(missing), commit)",
-        "request, list(missing[:8]), commit)",
+        "node, list(missing), commit)",
+        "node, list(missing[:8]), commit)",
         "Figure 2, AppendEntries, step 4: all new entries are appended",
     ),
     Mutant(
