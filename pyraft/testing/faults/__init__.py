@@ -36,6 +36,7 @@ from .process import (
     StarveThreads,
     Stop,
 )
+lazy from . import recovering  # noqa: F401
 
 __all__ = [
     "AskForSnapshot",
