@@ -38,6 +38,7 @@ class Cluster:
     def __init__(self, root, kind, host, stack):
         self.root, self.arguments, self.stack = root, [kind, host], stack
         self.members, self.processes = dict(zip(IDS, free_addresses(3), strict=True)), {}
+        self.codes, self.has_cache = {}, kind == "WithCache"
 
     def start(self, id, code, **variables):
         if old := self.processes.get(id):
@@ -52,6 +53,7 @@ class Cluster:
             text=True,
             env=environment(PYTHONPATH=str(code), **variables),
         )
+        self.codes[id] = code
         self.processes[id] = self.stack.enter_context(process)
         self.stack.callback(process.kill)
 
@@ -69,9 +71,12 @@ class Cluster:
         eventually(lambda: len(self.acknowledged(id)) > before, f"{id} writes")
         expected, views = {name for each in IDS for name in self.acknowledged(each)}, {}
 
+        # The previous release hashes caches, so the digests of such a class are compared within each release.
+        comparable = max(Counter(self.codes.values()).values()) if self.has_cache else 3
+
         def is_compared(each):
             views[each] = view = self.view(each)
-            return view is not None and len(view["digests"]) == 3
+            return view is not None and len(view["digests"]) == comparable
 
         for each in IDS:
             eventually(lambda each=each: is_compared(each), f"{each} compares all members")
@@ -81,8 +86,10 @@ class Cluster:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("host", ["Server", "Raft.open"])
-@pytest.mark.parametrize("kind", ["InMemory", "InSqlite"])
+@pytest.mark.parametrize(
+    ("kind", "host"),
+    [("InMemory", "Server"), ("WithCache", "Raft.open"), ("InSqlite", "Server"), ("InSqlite", "Raft.open")],
+)
 def test_upgrade_under_writes_and_rollback(tmp_path, kind, host):
     old = code_of(PREVIOUS)
     with ExitStack() as stack:

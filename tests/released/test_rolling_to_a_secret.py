@@ -61,6 +61,7 @@ def roll(home):
 
     for machine in machines:
         machine.start()
+    eventually(lambda: run_cli(["init", str(home / machines[0].id)], {})[0] == 0, "the founding", pause=0.2)
     writer = threading.Thread(target=count, daemon=True)
     writer.start()
     for machine in machines:

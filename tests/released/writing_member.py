@@ -30,15 +30,13 @@ class Marks:
 
 
 class InMemory(Replicated, types=[Marks]):
-    __transient__ = ("calls",)
-    orders, calls = [], count()
+    orders = []  # noqa: RUF012
 
     def __init__(self):
         self.marks = Marks()
 
     @command
     def place(self, order: Order) -> int:
-        next(self.calls)
         self.orders.append(order)
         self.marks.bits += b"1"
         return len(self.orders)
@@ -46,6 +44,16 @@ class InMemory(Replicated, types=[Marks]):
     @query
     def names(self) -> list:
         return [order.name for order in self.orders]
+
+
+class WithCache(InMemory):
+    __transient__ = ("calls",)
+    calls = count()
+
+    @command
+    def place(self, order: Order) -> int:
+        next(self.calls)
+        return super().place(order)
 
 
 class InSqlite(SqliteFSM):

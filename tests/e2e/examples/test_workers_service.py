@@ -14,7 +14,7 @@ import pytest
 
 from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.releases import code_of
+from tests.support.releases import PREVIOUS, code_of
 from tests.support.reservations import EXAMPLE, NAMES, clients
 from tests.support.workers import (
     BY_HAND,
@@ -141,7 +141,8 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
 
 def test_the_project_of_0_11_moves_on_the_same_directories(tmp_path):
     old = code_of("e9706019", "examples/workers", "examples/reservations")
-    start = f'env PYTHONPATH={old} gunicorn --chdir "$PWD/current" -c "$PWD/current/gunicorn.conf.py" flask_app:app'
+    path = f"{code_of(PREVIOUS)}:{old}"  # Only the previous release can run beside this one.
+    start = f'env PYTHONPATH={path} gunicorn --chdir "$PWD/current" -c "$PWD/current/gunicorn.conf.py" flask_app:app'
 
     def runs_under_supervisord(name):
         code, output = service.shell(name, STATUS)

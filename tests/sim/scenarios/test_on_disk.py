@@ -111,6 +111,8 @@ def test_states_that_differ_are_found_by_their_digests():
     numbers = itertools.count()
 
     class Diverging(Ledger):
+        __transient__ = ("numbers",)
+
         def execute(self, log):
             super().execute(Log(data=b"%d" % next(numbers)))
 

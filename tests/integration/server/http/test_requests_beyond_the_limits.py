@@ -1,7 +1,5 @@
 """Tests that every route rejects values beyond the limits before they reach the log."""
 
-from fractions import Fraction
-
 import msgpack
 import pytest
 
@@ -17,6 +15,7 @@ from pyraft import (
 )
 from pyraft.server import Gateway
 from pyraft.store import Sessions, encode_call, extensions, read_answer
+from pyraft.store.domain import replicated
 from pyraft.testing import SimCluster
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.documents import Documents, array, nested, raw_put
@@ -67,7 +66,7 @@ class Prices(Replicated):
 
     @command
     def set(self, text):
-        self.prices = {"tea": Fraction(text)} if text else {}
+        self.prices = {"tea": complex(text)} if text else {}
 
     @command
     def nest(self, depth):
@@ -85,7 +84,8 @@ def test_a_result_that_json_cannot_express_is_reported_as_applied(tmp_path):
             assert "the command was applied, but its result" in answer.body.decode()
 
 
-def test_state_that_cannot_be_snapshotted_is_a_problem_until_a_snapshot_succeeds(tmp_path):
+def test_state_that_cannot_be_snapshotted_is_a_problem_until_a_snapshot_succeeds(tmp_path, monkeypatch):
+    monkeypatch.setattr(replicated, "_TRIAL_NANOSECONDS", 0)  # A new cluster would stop at once.
     with (
         running(tmp_path, 1, fsm=Prices()) as (server,),
         Client(server.clients, timeout=WAIT_TIMEOUT) as client,
@@ -95,7 +95,7 @@ def test_state_that_cannot_be_snapshotted_is_a_problem_until_a_snapshot_succeeds
             server.raft.snapshot().result(WAIT_TIMEOUT)
         (problem,) = server.raft.status().problems
         assert "attribute prices" in problem
-        assert "Fraction" in problem
+        assert "complex" in problem
 
         client.call(Prices.set, "").result()
         server.raft.snapshot().result(WAIT_TIMEOUT)

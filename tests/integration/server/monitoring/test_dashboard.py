@@ -185,7 +185,8 @@ def test_help_of_status_explains_every_column(protected, capsys):
     columns.insert(-2, "CODE")  # Only a VersionedFSM adds it.
     with pytest.raises(SystemExit):
         main(["status", "--help"])
-    assert re.findall(r"^  ([A-Z]+)  +\w", capsys.readouterr().out, re.M) == columns
+    explained = capsys.readouterr().out.partition("\ncolumns")[2]
+    assert re.findall(r"^  ([A-Z]+)  +\w", explained, re.M) == columns
 
 
 def test_dashboard_is_one_file_without_external_resources(servers):
