@@ -8,7 +8,7 @@ disregard the first step. Only a run that crashes in the window tests this. A wi
 process dies with the first step durable and the second in flight, and the second step is lost.
 
 Each step is atomic on a simulated disk. Crashes within a step on a real disk are covered by the tests of the
-stores: tests/unit/logstore/_lmdb/test_journal.py, tests/unit/logstore/test_lmdb_store.py and
+stores: tests/unit/logstore/_lmdb/test_journal.py, tests/integration/storage/test_lmdb_store.py and
 tests/unit/snapshots/test_file_store_crashes.py.
 
 The docstring of invariants.py lists the invariants and their IDs.
