@@ -1,14 +1,25 @@
 """The ``get``, ``put``, ``delete``, ``add``, ``list`` and ``watch`` commands."""
 
+import os
 import sys
 from argparse import Namespace
 from typing import Any
 from urllib.parse import urlencode
 
+from .._util.addresses import MEMBER_SOCKET
 from ..client.http.transport import HttpRequest, HttpResponse
 from .cluster import ClusterClient, checked_text, key_target
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
-from .output import confirm, print_bytes, print_json, print_out, print_streaming, print_table, printable
+from .output import (
+    confirm,
+    print_bytes,
+    print_json,
+    print_out,
+    print_safely,
+    print_streaming,
+    print_table,
+    printable,
+)
 lazy from ..config import MAX_MESSAGE_BYTES
 lazy from .data.export import read_entries
 lazy from .session import apply_write, decode_number
@@ -131,6 +142,9 @@ def list_keys(options: Namespace) -> int:
     entries = page["keys"]
     if "after" in page:  # A second page would show a later state.
         entries = read_entries(options)
+    if not entries and options.prefix and os.path.exists(os.path.join(options.prefix, MEMBER_SOCKET)):
+        hint = f"no key starts with {options.prefix!r}. To ask the member in that directory, use --servers"
+        print_safely(f"pyraft: {hint}", sys.stderr)
     if options.json:
         for entry in entries:
             print_streaming(entry)

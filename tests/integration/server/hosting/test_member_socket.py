@@ -153,6 +153,14 @@ def test_server_needs_no_token_on_its_socket_but_still_on_its_port(settings, tmp
 # -- The socket never stops a member --
 
 
+def test_list_hints_at_servers_if_its_prefix_is_a_data_directory(settings, tmp_path, capsys):
+    with Server(clients="127.0.0.1:0", **settings()) as server:
+        elect([server.raft])
+        for prefix, has_hint in [(tmp_path / "n1", True), (tmp_path, False)]:
+            pyraft("list", prefix, servers=[server])
+            assert ("use --servers" in capsys.readouterr().err) == has_hint
+
+
 @pytest.mark.parametrize("obstacle", ["no extra", "broken extra", "file in the way"])
 def test_member_runs_without_the_socket(settings, tmp_path, monkeypatch, caplog, obstacle):
     def open_member():
