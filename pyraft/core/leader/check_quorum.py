@@ -56,6 +56,11 @@ class CheckQuorum:
         """
         self._awaited_since = self._node.runtime.now()
 
+    def allow_one_round(self) -> None:
+        """Wait for a round of heartbeats that starts now, because the responses to the previous round are discarded."""
+        grace = pause_grace_period(self._node.config.heartbeat_timeout, self._timeout)
+        self._grace_ends_at = max(self._grace_ends_at, self._node.runtime.now() + grace)
+
     def schedule(self) -> None:
         """Schedule the next check, at the latest for when quorum would be lost if no more responses arrived."""
         now = self._node.runtime.now()
