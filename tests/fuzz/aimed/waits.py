@@ -39,10 +39,15 @@ class WaitingApplication:
         elif self._server in self._checker.voter_sets.member_servers():
             if term and term not in self._led:
                 yield "leaderships"
-            if self._read_at < applied:
+            if self._read_at < applied and not self._was_refused():
                 yield "read(until=...)"
             if self._awaited <= applied and "when_applied" in pending:
                 yield "when_applied"
+
+    def _was_refused(self) -> bool:
+        """Return whether the read began while the server was removed, which fails it at once."""
+        read = self._futures.get("read")
+        return read is not None and read.done() and "was removed from its cluster" in str(read.exception())
 
     def close(self) -> None:
         """End the waits, because later checks expect a server without callers."""
