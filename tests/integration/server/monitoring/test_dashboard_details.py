@@ -209,8 +209,15 @@ def test_the_title_tells_an_election_from_a_lost_quorum(tmp_path, browser):
             follower.raft.reload_config(ReloadableConfig(heartbeat_timeout=600, election_timeout=600))
         leader._transfer_leadership = lambda: None
         leader.stop()
+        eventually(
+            lambda: browser.look("document.title").endswith(("election · pyraft", "no leader · pyraft"))
+        )
+        assert browser.look("leaderSeenAt > 0")
+        browser.look(
+            "leaderSeenAt = performance.now() + 3600000"
+        )  # A slow machine may have used up the time.
         wait_for_title(browser, "▲ election · pyraft")
-        browser.look("leaderSeenAt -= ELECTION_MILLISECONDS")
+        browser.look("leaderSeenAt = performance.now() - ELECTION_MILLISECONDS")
         wait_for_title(browser, "■ no leader · pyraft")
         third.stop()
         wait_for_title(browser, "■ no quorum · pyraft")
