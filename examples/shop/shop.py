@@ -1,4 +1,4 @@
-"""A shop in FastAPI with its orders in SQLite. See docs/how-to/deploy-a-new-release.md."""
+"""A shop in FastAPI with its orders in SQLite. See docs/how-to/change-a-class.md."""
 
 import json
 import os

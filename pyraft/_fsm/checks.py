@@ -24,7 +24,7 @@ def check_versioned(fsm: FSM) -> None:
     if command_names(type(fsm)) or not isinstance(capabilities_of(fsm).encode_result, ResultEncoder):
         raise ConfigError(
             f"{name} cannot combine VersionedFSM with Store, Replicated, Sessions or @command methods, whose results "
-            "are compared in another way. Remove that base class; see docs/how-to/deploy-a-new-release.md"
+            "are compared in another way. Remove that base class; see docs/how-to/change-a-class.md"
         )
 
 

@@ -10,7 +10,7 @@ from ..fsm import FSM
 
 NEEDS_SESSIONS = (
     "No data was lost. Start this member on the same directory with pyraft.server.Server, or pass Sessions(fsm) "
-    "to Raft.open; see docs/how-to/move-to-server.md"
+    "to Raft.open; see docs/how-to/run-a-server.md"
 )
 
 _MAX_WRAPPERS = 4

@@ -1,4 +1,4 @@
-"""Copies of examples/workers, and machines that run them with the commands of docs/how-to/run-under-gunicorn.md."""
+"""Copies of examples/workers, and machines that run them with the commands of examples/workers/README.md."""
 
 import json
 import os

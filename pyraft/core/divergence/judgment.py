@@ -1,7 +1,7 @@
 """What the result of a verification means for this server's own state.
 
 Differing outcomes only raise a doubt, because a release may reword a result. Only a differing state makes a server
-refuse calls. See docs/design/state-machines.md.
+refuse calls. See docs/design/divergence.md.
 """
 
 from collections.abc import Collection, Mapping

@@ -128,7 +128,7 @@ class ProgressMonitor:
             "command time",
             f"command_context().now is {ahead:.0f} s ahead of this server's clock, and stands still until the "
             "leader's clock reaches it. Correct the members' clocks; if they are correct, see "
-            "docs/how-to/replicate-a-domain-model.md#if-a-clock-was-wrong"
+            "docs/how-to/replicate-a-class.md#if-a-clock-was-wrong"
             if ahead > MAX_TIME_AHEAD
             else None,
         )

@@ -5,7 +5,7 @@ the leader narrows the range down over the next heartbeats and opens a ``Dispute
 disputes to every member, and each member responds with its digest of the disputed ranges.
 
 Each member reports its own digests and stores the disputes, so a report survives restarts and leader
-changes, and ends when the member has been rebuilt or its state is verified. See docs/design/state-machines.md.
+changes, and ends when the member has been rebuilt or its state is verified. See docs/design/divergence.md.
 
 The leader keeps no cursor, so a peer that restarts and replays its log is compared again.
 """

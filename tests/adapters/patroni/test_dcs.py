@@ -329,7 +329,7 @@ def test_an_invalid_section_is_rejected(open_dcs, tmp_path, monkeypatch, section
 
 
 def test_the_documented_sections_and_settings_are_valid():
-    page = (Path(__file__).parents[3] / "docs/how-to/run-patroni.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/how-to/integrations.md").read_text()
     member, client = (yaml.safe_load(block) for block in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL))
     for config in (member, client):
         adapter._check_section(config["pyraft"])

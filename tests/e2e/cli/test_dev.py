@@ -106,7 +106,7 @@ def test_failed_start_is_reported_despite_the_log_of_an_earlier_run(tmp_path):
 def test_documented_commands_print_the_documented_output_and_servers_exit(tmp_path):
     with dev(tmp_path) as (clients, output):
         shift = 0
-        for number, (command, printed) in enumerate(commands("tutorial/2-key-value-store.md")):
+        for number, (command, printed) in enumerate(commands("how-to/keys-locks-and-queues.md")):
             if number == 1:
                 with urlopen(f"http://127.0.0.1:{clients}/v1/keys/colour") as response:
                     shift = int(response.headers["etag"].strip('"')) - 3

@@ -1,4 +1,4 @@
-"""The steps from ``Replicated`` to ``SqliteFSM`` in docs/how-to/replicate-a-domain-model.md, on clusters of three."""
+"""The steps from ``Replicated`` to ``SqliteFSM`` in docs/how-to/replicate-a-class.md, on clusters of three."""
 
 import os
 import shlex

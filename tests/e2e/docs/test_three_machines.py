@@ -16,7 +16,7 @@ from tests.support.machines import with_machines
 from tests.support.markdown import blocks_of
 from tests.support.project import PROJECT
 
-PAGE = (PROJECT / "docs/how-to/run-on-three-machines.md").read_text(encoding="utf-8")
+PAGE = (PROJECT / "docs/tutorial/1-replicated-counter.md").read_text(encoding="utf-8")
 
 
 def follow(home):

@@ -1,4 +1,4 @@
-"""Run copies of examples/workers with the commands of docs/how-to/run-under-gunicorn.md."""
+"""Run copies of examples/workers with the commands of examples/workers/README.md."""
 
 import json
 import logging

@@ -76,7 +76,7 @@ MUTANTS = [
         "core/apply/entry_steps.py",
         "or self._fsm.is_fatal(error) else None",
         "else None",
-        "docs/design/state-machines.md: a nondeterministic FSM error stops the server",
+        "docs/design/divergence.md: a nondeterministic FSM error stops the server",
     ),
     Mutant(
         "apply-request-marked-taken-too-late",

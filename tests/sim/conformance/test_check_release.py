@@ -222,7 +222,7 @@ def test_message_for_new_calls_says_to_record_them_with_the_deployed_code(tmp_pa
 
     assert "deployed code" not in first
     assert (
-        "record its new calls with the deployed code first, as docs/how-to/deploy-a-new-release.md" in later
+        "record its new calls with the deployed code first, as docs/how-to/change-a-class.md" in later
     )
 
 

@@ -1,4 +1,4 @@
-"""An operator who follows docs/how-to/deploy-a-new-release.md, and compares the cluster with a plain model."""
+"""An operator who follows docs/how-to/change-a-class.md, and compares the cluster with a plain model."""
 
 import importlib
 import io

@@ -2,7 +2,7 @@
 
 An outcome is the type of a command's exception or, if the state machine can encode it, its result. The
 digest of a range is the difference between the sums at its ends, so it depends neither on where the server
-started to apply entries nor on how they were batched. See docs/design/state-machines.md.
+started to apply entries nor on how they were batched. See docs/design/divergence.md.
 """
 
 from array import array

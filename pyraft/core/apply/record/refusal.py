@@ -1,6 +1,6 @@
 """Whether a server refuses reads and commands because its state is known to be wrong.
 
-Such a server still votes, and stores and applies the log. See docs/design/state-machines.md.
+Such a server still votes, and stores and applies the log. See docs/design/divergence.md.
 """
 
 from collections.abc import Callable, Sequence

@@ -5,7 +5,7 @@ survives the death of the process, and what a power loss takes is merely not com
 replaced by that of a later run, unless an operator accepts it.
 
 The state is compared too, where states.py has its hash. A difference of either kind may be one of form, which
-would take every member out of service, so a server refuses calls only after both. See docs/design/state-machines.md.
+would take every member out of service, so a server refuses calls only after both. See docs/design/divergence.md.
 """
 
 from collections import deque
