@@ -54,11 +54,11 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     # The second release of the tutorial reuses the names of its modules.
     page = "docs_tutorial_release_a_change"
     second = [path for path in files if path.parent.name == "release2" or path.name.startswith(page)]
-    # So do the shop's test and the page for the core library.
+    # So do the shop's test and the page that runs a member.
     shop_test = PROJECT / "examples/shop/test_commands.py"
-    core = [path for path in files if path.name.startswith("docs_how_to_use_the_core_library")]
+    core = [path for path in files if path.name.startswith("docs_how_to_run_a_member")]
     (own := tmp_path / "core").mkdir()
-    for path, name in zip(core, ["locks", "member", "own_parts", "page_tests"], strict=True):
+    for path, name in zip(core, ["member", "locks"], strict=True):
         shutil.copy(path, own / f"{name}.py")
     (site := tmp_path / "site").mkdir()  # So does the page for web sites, whose files import each other.
     for name, code in FILES.items():
