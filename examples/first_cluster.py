@@ -6,11 +6,12 @@ Start n1, n2 and n3 in separate terminals, then type a number to add in any of t
 """
 
 import sys
+from hashlib import sha256
 
-from pyraft import FSM, Raft
+from pyraft import Raft, VersionedFSM
 
 
-class Counter(FSM):
+class Counter(VersionedFSM):
     def __init__(self):
         self.value = 0
 
@@ -23,6 +24,9 @@ class Counter(FSM):
 
     def restore(self, source):
         self.value = int(source.read())
+
+    def digest(self):
+        return sha256(self.snapshot()).digest()
 
 
 members = {"n1": "127.0.0.1:7201", "n2": "127.0.0.1:7202", "n3": "127.0.0.1:7203"}

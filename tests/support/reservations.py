@@ -14,8 +14,10 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir, closing, contextmanager, suppress
+from hashlib import sha256
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from itertools import count, cycle
+from secrets import token_hex
 
 import pytest
 
@@ -73,10 +75,11 @@ class Service:
         program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n')
         program.chmod(0o755)
         self.env = os.environ | {"PYTHONPATH": str(PROJECT), "PATH": f"{program.parent}:{os.environ['PATH']}"}
-        self.source(blocks("build-a-service", "sh")[0].partition("python -m")[0])
-        self.token = self.env["PYRAFT_TOKEN"]
+        self.token = token_hex()
+        (home / "tokens").write_text(f"operator admin {sha256(self.token.encode()).hexdigest()}\n")
         self.add(*names)
-        self.env["PYRAFT_SERVERS"] = ",".join(self.env["PYRAFT_SERVERS"].split(",")[: len(names)])
+        servers = ",".join(f"http://127.0.0.1:{port}/raft" for port in self.ports.values())
+        self.env |= {"PYRAFT_TOKEN": self.token, "PYRAFT_SERVERS": servers}
 
     def add(self, *names):
         self.ports |= {name: self.base + int(name[1]) for name in names}
@@ -85,15 +88,17 @@ class Service:
         )
 
     def secure(self):
-        """Enable TLS and authentication as the second page does, and return its commands that watch the cluster."""
+        """Enable TLS and authentication as the production page does."""
         if not (shutil.which("openssl") and shutil.which("curl")):
             pytest.skip("needs openssl and curl")
-        caller, start, watch, *_ = blocks("run-it-in-production", "sh")
-        self.source(caller + start.partition("python -m")[0] + watch.partition("pyraft status")[0])
+        create, start, *_ = blocks("run-it-in-production", "sh")
+        self.source(create + start.partition("python -m")[0])
+        self.token = self.env["OPERATOR_TOKEN"]
+        servers = self.env["PYRAFT_SERVERS"].replace("http://127.0.0.1", "https://localhost")
+        self.env |= {"PYRAFT_SERVERS": servers, "PYRAFT_TOKEN": self.token, "PYRAFT_CA": "ca.pem"}
         self.env["LISTEN"] = "127.0.0.1"
         self.host, self.tls = "localhost", ssl.create_default_context(cafile=self.home / "ca.pem")
         self.headers = {"Authorization": f"Bearer {self.env['SHOP_TOKEN']}"}
-        return watch
 
     def localize(self, script):
         script = re.sub(r"n\d\.example", "localhost", script)
@@ -116,11 +121,11 @@ class Service:
         command = [sys.executable, "-m", "service", name, str(self.ports[name])]
         self.processes[name] = subprocess.Popen(command, cwd=self.home, env=self.env)
 
-    def start(self, *names):
+    def start(self, *names, ready="/raft/v1/ready"):
         for name in names:
             self.launch(name)
         for name in names:
-            assert self.send(name, "/raft/v1/ready")[0] == 200
+            assert self.send(name, ready)[0] == 200
 
     def stop(self, name, number=signal.SIGTERM):
         self.processes[name].send_signal(number)

@@ -1,5 +1,6 @@
-"""Follow the page that takes the quickstart to three machines."""
+"""Follow the tutorials that take the counter and the service to three machines."""
 
+import json
 import os
 import re
 import shlex
@@ -13,8 +14,8 @@ import pytest
 from tests.e2e.faults.network import HOSTS, inside
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.machines import with_machines
-from tests.support.markdown import blocks_of
 from tests.support.project import PROJECT
+from tests.support.reservations import EXAMPLE, NAMES, blocks
 
 PAGE = (PROJECT / "docs/tutorial/1-replicated-counter.md").read_text(encoding="utf-8")
 
@@ -22,9 +23,10 @@ PAGE = (PROJECT / "docs/tutorial/1-replicated-counter.md").read_text(encoding="u
 def follow(home):
     home = Path(home)
     create, start, init = re.findall(r"(?m)^\d\. .*?[Rr]un `(.*?)`", PAGE)
-    block, *commands = blocks_of(PAGE, "run-on-three-machines.md")
-    status, backup, add, replace = "".join(each.code for each in commands).splitlines()
-    program = (PROJECT / "examples/quickstart.py").read_text().partition("\nmembers =")[0] + block.code
+    counter, *_, member = blocks("1-replicated-counter", "python")
+    status, backup = blocks("1-replicated-counter", "sh")[-1].splitlines()
+    add, replace = "pyraft members data add n4 10.0.0.4:7000", "pyraft init data --from counter.backup"
+    program = counter + member
     for number, host in enumerate(HOSTS.values(), 1):
         program = program.replace(f"10.0.0.{number}", host)
     (files := home / "files").mkdir()
@@ -66,8 +68,8 @@ def follow(home):
     assert all(f"\n{id} " in succeed(second, status) for id in ("n1", "n2", "n3"))
 
     # The fourth member shares the first machine.
-    (entry,), address = re.findall(r'add `("n4": .*?)`', PAGE), f"{HOSTS[first]}:7004"
-    grown = program.replace("members = {", f"members = {{{entry}, ").replace("10.0.0.4:7000", address)
+    address = f"{HOSTS[first]}:7004"
+    grown = program.replace("members = {", f'members = {{"n4": "{address}", ')
     places = [*((machine, machine) for machine in HOSTS), (first, shutil.copytree(files, home / "new").name)]
     for _, folder in places:
         (home / folder / "counter.py").write_text(grown)
@@ -91,3 +93,72 @@ def follow(home):
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_the_cluster_is_founded_grown_and_replaced(tmp_path):
     with_machines(follow, tmp_path)
+
+
+def follow_the_service(home):
+    """Run the commands of the last two tutorials, with a working directory on each machine."""
+    create, start, init, request, status, back_up, *_ = blocks("run-it-in-production", "sh")
+    check, verify, switch = blocks("release-a-change", "sh")
+    home, machines, members = Path(home), dict(zip(NAMES, HOSTS, strict=True)), {}
+    variables = os.environ | {"PYTHONPATH": str(PROJECT), "PYTHONDONTWRITEBYTECODE": "1", "no_proxy": "*"}
+    variables["PATH"] = f"{os.path.dirname(sys.executable)}:{variables['PATH']}"
+
+    def spawn(name, script, **options):
+        script = re.sub(r"(n\d)\.example", lambda host: HOSTS[machines[host[1]]], script)
+        script = f'pyraft() {{ python -m pyraft "$@"; }}\n{script}'
+        command = [*inside(machines[name]), "sh", "-ec", script]
+        return subprocess.Popen(command, cwd=home / name, env=variables, text=True, **options)
+
+    def run(name, script):
+        """Return the output if the script succeeds."""
+        process = spawn(name, script, stdout=subprocess.PIPE)
+        output = process.communicate(timeout=2 * WAIT_TIMEOUT)[0]
+        return None if process.returncode else output
+
+    def launch(name):
+        script = start.replace("n1 8001", f"{name} 800{name[1]}")
+        members[name] = spawn(name, script.replace("python", "exec python"))
+
+    def stop(name):
+        members[name].terminate()
+        assert members[name].wait(WAIT_TIMEOUT) == 0
+
+    def post(path, key):
+        options = f"curl -s -X POST -H 'Idempotency-Key: {key}'"
+        command = request.replace("curl", options).replace("/seats/a1", f"'/seats/{path}'")
+        return json.loads(eventually(lambda: run("n2", command), path, pause=0.2))
+
+    shutil.copytree(EXAMPLE, home / "n1")
+    tokens = run("n1", create + 'echo "$OPERATOR_TOKEN" "$SHOP_TOKEN"').split()
+    variables |= zip(["OPERATOR_TOKEN", "SHOP_TOKEN"], tokens, strict=True)
+    for name in NAMES[1:]:
+        shutil.copytree(home / "n1", home / name)
+    for name in NAMES:
+        launch(name)
+    eventually(lambda: all((home / name / f"data/{name}/member.sock").exists() for name in NAMES), pause=0.1)
+    assert run("n1", init) is not None
+    post("a1/hold?owner=ann", "k1")
+    sold = post("a1/buy?owner=ann", "k2")
+    eventually(lambda: run("n1", status), "the cluster is healthy", pause=0.2)
+    assert "3 of 3" in run("n1", f"export PYRAFT_SERVERS=data/n1\n{back_up}")
+
+    stop("n3")
+    shutil.rmtree(home / "n3/data")
+    launch("n3")
+    eventually(lambda: run("n3", status.replace("n1", "n3")), "the disk is replaced", pause=0.2)
+
+    for name in "n2", "n1", "n3":
+        stop(name)
+        shutil.copytree(EXAMPLE / "release2", home / name, dirs_exist_ok=True)
+        if name == "n2":
+            assert run(name, check.replace("100", "2"))
+        launch(name)
+        eventually(lambda name=name: run(name, verify.replace("n2", name)), f"{name} agrees", pause=0.2)
+    assert json.loads(run("n1", switch)) == {"active": 2}
+    assert [post("a1/buy?owner=ann", "k2"), post("a1/refund?owner=ann", "k3")] == [sold, {"refund": 1}]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not (shutil.which("openssl") and shutil.which("curl")), reason="needs openssl and curl")
+def test_the_service_is_founded_backed_up_repaired_and_released(tmp_path):
+    with_machines(follow_the_service, tmp_path)

@@ -39,7 +39,7 @@ def copy(folder, tmp_path):
 
 
 def test_pages_show_the_tests_of_the_examples():
-    first = blocks("build-a-service", "python")[-1]
+    first = blocks("build-a-service", "python")[-2]
     before_edit, *_, after_edit = blocks("release-a-change", "python")
     added = before_edit + after_edit
 
