@@ -19,7 +19,8 @@ MODULES = ("seats", "release1", "release2")
 
 
 def guide_blocks(containing):
-    text = (PROJECT / "docs" / "how-to" / "deploy-a-new-release.md").read_text(encoding="utf-8")
+    pages = (PROJECT / "docs" / "how-to" / name for name in ("change-an-fsm.md", "change-a-class.md"))
+    text = "".join(page.read_text(encoding="utf-8") for page in pages)
     return [block.code for block in blocks_of(text, "guide") if containing in block.code]
 
 

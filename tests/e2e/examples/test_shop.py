@@ -22,7 +22,7 @@ RELEASE1, RELEASE2, WEB = (
 
 
 def test_page_shows_the_code_of_the_example():
-    page = (ROOT / "docs" / "how-to" / "deploy-a-new-release.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "how-to" / "change-a-class.md").read_text(encoding="utf-8")
     blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
 
     for file in RELEASE1, RELEASE2:

@@ -221,9 +221,7 @@ def test_message_for_new_calls_says_to_record_them_with_the_deployed_code(tmp_pa
     first, later = (record(Tally, calls, tmp_path)[1] for calls in (VOTES, VOTES[:1]))
 
     assert "deployed code" not in first
-    assert (
-        "record its new calls with the deployed code first, as docs/how-to/change-a-class.md" in later
-    )
+    assert "record its new calls with the deployed code first, as docs/how-to/change-an-fsm.md" in later
 
 
 @pytest.mark.parametrize("wrap", [lambda fsm: fsm, Sessions])
