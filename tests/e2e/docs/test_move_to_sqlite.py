@@ -17,7 +17,7 @@ from tests.support.http_clusters import agreed_leader, running
 from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
 
-PAGE = [block for block in BLOCKS if "replicate-a-domain-model" in block.place]
+PAGE = [block for block in BLOCKS if "replicate-a-class" in block.place]
 SHOP, MOVE = (block.code for block in PAGE if "class Shop(" in block.code or "class SqlShop(" in block.code)
 EXPORT, LOAD = (block.code for block in PAGE if block.language == "sh")
 
