@@ -1,4 +1,4 @@
-"""Tests for ``pyraft dev``, including every command of the tutorial."""
+"""Tests for ``pyraft dev``, including every command of docs/how-to/keys-locks-and-queues.md."""
 
 import os
 import re
