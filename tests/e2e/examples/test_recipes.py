@@ -1,4 +1,4 @@
-"""Tests for the feature flag and cron examples, and for the pages that show them."""
+"""Tests for the feature flag and cron examples, and for the page that shows them."""
 
 import os
 import re
@@ -14,17 +14,17 @@ from pyraft import Client
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.embedded import ROOT, Site, kill_all
+from tests.support.markdown import blocks_of
 from tests.support.ports import free_addresses
 
 FLAGS, CRON = ROOT / "examples" / "feature_flags.py", ROOT / "examples" / "cron_job.py"
-FLAGS_PAGE = ROOT / "docs" / "how-to" / "serve-feature-flags.md"
-CRON_PAGE = ROOT / "docs" / "how-to" / "run-a-cron-job-once.md"
+PAGE = (ROOT / "docs" / "how-to" / "use-the-client.md").read_text(encoding="utf-8")
 run_once = runpy.run_path(str(CRON))["run_once"]
 
 
-@pytest.mark.parametrize(("page", "example"), [(FLAGS_PAGE, FLAGS), (CRON_PAGE, CRON)], ids=["flags", "cron"])
-def test_page_shows_the_code_of_its_example(page, example):
-    (block,) = re.findall(r"```python\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
+@pytest.mark.parametrize(("name", "example"), [("is_enabled", FLAGS), ("run_once", CRON)], ids=["flags", "cron"])
+def test_page_shows_the_code_of_its_example(name, example):
+    (block,) = (block.code for block in blocks_of(PAGE, "page") if f"def {name}(" in block.code)
 
     assert block in example.read_text(encoding="utf-8")
 
@@ -113,7 +113,7 @@ def test_cron_script_and_the_command_line_of_the_page_run_once(server):
         "the report was already sent\n",
     )
 
-    (line,) = re.findall(r"^pyraft put .*", CRON_PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    (line,) = re.findall(r"^pyraft put .*", PAGE, re.MULTILINE)
     functions = 'pyraft() { "$0" -m pyraft "$@" --timeout 40; }; date() { echo today; }; '
     printed = outputs("sh", "-c", functions + line.replace("make-report", "echo ran"), sys.executable)
     assert ["ran" in text for text in printed] == [True, False]
