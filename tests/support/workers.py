@@ -18,7 +18,7 @@ from tests.support.project import PROJECT
 from tests.support.reservations import NAMES, Service, blocks
 from tests.support.serve_processes import run_cli
 
-PAGE, WORKERS = "../how-to/run-under-gunicorn", PROJECT / "examples" / "workers"
+PAGE, WORKERS = "../../examples/workers/README", PROJECT / "examples" / "workers"
 COPY, DEVELOP, REQUEST, TEST, *_PRODUCTION = blocks(PAGE, "sh")
 SET_UP, START, STATUS, CHECK, DEPLOY, SWITCH, BY_HAND, LINK, MOVE = _PRODUCTION
 
