@@ -106,9 +106,9 @@ BUSY = [
     ),
     Case(
         "busy-switching",
-        "the same with sys.setswitchinterval(0.0005)",
+        "the same with the switch interval of pyraft.run",
         "clients",
-        {"clients": 1, "busy": True, "switch_interval": 0.0005},
+        {"clients": 1, "busy": True, "switch_interval": 0.001},
         "p50_us",
         ("pyraft",),
     ),
