@@ -36,8 +36,8 @@ lazy from ..client.context import ClientRuntime
 lazy from ..fsm import FSM
 lazy from ..logstore.base import LogStore, StableStore
 lazy from ..server import AccessList
-lazy from ..server.client_port import check_tokens_have_tls, checked_client_port
-lazy from ..server.http.auth import checked_hosts
+lazy from ..server.client_port import checked_client_port
+lazy from ..server.http.auth import check_tokens_have_tls, checked_hosts
 lazy from ..server.http.token_file import LEVELS
 lazy from ..snapshots.base import SnapshotStore
 lazy from ..transport.base import Transport

@@ -4,7 +4,6 @@ from typing import Literal, NamedTuple
 
 from .._util.addresses import listens_on_loopback, split_address, unix_path
 from ..errors import ConfigError
-from ..transport.base import Transport
 from ..transport.tls import Tls, checked_tls, secrets_of
 from .http.auth import AccessList, check_insecure
 
@@ -61,24 +60,6 @@ def checked_client_port(
     if socket_path is None and not insecure:
         _check_plain_port(address, rights, allows_plain_text=is_plain or tls is False)
     return ClientPort(address, socket_path, uses_tls=False)
-
-
-def check_tokens_have_tls(
-    rights: AccessList | None, tls: Tls | Literal[False] | None, transport: Transport | None = None
-) -> None:
-    """Refuse tokens that every local user could bypass through the member port, unless ``tls`` is False.
-
-    Only the application knows how a transport of its own is protected, so such a transport passes.
-    """
-    if rights is None or tls is not None:
-        return
-    if transport is None or getattr(transport, "lacks_tls_setting", False):
-        raise ConfigError(
-            "clients need tokens, but the member port has no TLS, so every user of this machine could join the "
-            "cluster, and read and change all data. Create one secret with `openssl rand -hex 32`, and start "
-            f"every {'member' if transport is None else 'transport'} with tls=Tls.from_secret(secret). "
-            "If you trust these users, or the cluster already runs without TLS, pass tls=False"
-        )
 
 
 def _check_plain_port(address: str, rights: AccessList | None, allows_plain_text: bool) -> None:

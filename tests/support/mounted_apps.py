@@ -42,6 +42,7 @@ def mounted(app, path, host="127.0.0.1", **options):
 def running_apps(root, size=3, new_app=_OPEN_APP, new_fsm=Store, path="", **options):
     """Like ``running``, but yield members that mount ``new_app(raft, fsm)`` under ``path``."""
     addresses = {f"n{number}": address for number, address in enumerate(free_addresses(size), 1)}
+    options.setdefault("tls", False)
     with ExitStack() as cluster:
         members = []
         for id, address in addresses.items():

@@ -49,7 +49,7 @@ def members(home, new_fsm, size):
         rafts = {}
         for id, (mount, path) in zip(addresses, MOUNTS.items(), strict=False):
             fsm = new_fsm()
-            raft = Raft.open(home / id, id=id, address=addresses[id], fsm=fsm, bootstrap=addresses)
+            raft = Raft.open(home / id, id=id, address=addresses[id], fsm=fsm, bootstrap=addresses, tls=False)
             stack.enter_context(raft)
             app = stack.enter_context(closing(App(raft, fsm, guard=guard)))
             rafts[f"http://127.0.0.1:{stack.enter_context(mounted(app, mount))}{path}"] = raft

@@ -5,11 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyraft import ConfigError
+from pyraft import ConfigError, Raft, Store
 from pyraft.server import AccessList, App, Authorizer
 from tests.support.clusters import eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.mounted_apps import running_apps
+from tests.support.ports import free_addresses
 from tests.support.tokens import line, reload_often, replace_text  # noqa: F401
 
 
@@ -108,6 +109,15 @@ def test_an_app_accepts_a_list_that_skips_the_base_constructor(tmp_path, rights)
     with running_apps(tmp_path, 1, lambda *parts: App(*parts, guard=Authorizer(rights=rights))) as (member,):
         for token, status in ("ann", 200), ("eve", 401):
             assert send_http(member, "GET", "/v1/status", authorization=f"Bearer {token}").status == status
+
+
+def test_an_app_with_tokens_refuses_a_member_port_that_every_local_user_could_join(tmp_path, file):
+    (address,) = free_addresses(1)
+    guard, fsm = Authorizer(rights=AccessList.load(file)), Store()
+    with Raft.open(tmp_path / "n1", id="n1", address=address, fsm=fsm, bootstrap={"n1": address}) as raft:
+        with pytest.raises(ConfigError, match=r"every member with tls=Tls\.from_secret.* pass tls=False"):
+            App(raft, fsm, guard=guard)
+        App(raft, fsm, insecure=True).close()
 
 
 def test_a_server_accepts_a_list_that_skips_the_base_constructor(tmp_path):
