@@ -22,7 +22,9 @@ PAGE = (ROOT / "docs" / "how-to" / "use-the-client.md").read_text(encoding="utf-
 run_once = runpy.run_path(str(CRON))["run_once"]
 
 
-@pytest.mark.parametrize(("name", "example"), [("is_enabled", FLAGS), ("run_once", CRON)], ids=["flags", "cron"])
+@pytest.mark.parametrize(
+    ("name", "example"), [("is_enabled", FLAGS), ("run_once", CRON)], ids=["flags", "cron"]
+)
 def test_page_shows_the_code_of_its_example(name, example):
     (block,) = (block.code for block in blocks_of(PAGE, "page") if f"def {name}(" in block.code)
 
