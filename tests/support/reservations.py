@@ -140,6 +140,11 @@ class Service:
             self.stop(name)
             self.start(name)
 
+    def allow_plain_text(self):
+        """Apply the upgrade step that an old example needs, because it has tokens but no secret."""
+        file = self.home / "service.py"
+        file.write_text(file.read_text().replace("bootstrap=members)", "bootstrap=members, tls=False)"))
+
     def connect(self, name):
         if self.tls:
             return closing(
