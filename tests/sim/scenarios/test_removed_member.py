@@ -57,7 +57,8 @@ def test_calls_fail_at_once_until_the_server_is_added_again(start, history):
     raft.read_index(5).result(6)
 
 
-def test_a_new_server_waits_although_it_loses_the_leader_before_it_is_added(start):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_new_server_waits_although_it_loses_the_leader_before_it_is_added(start, restarts):
     cluster = start(servers=3)
     leader, new = cluster.leader(), cluster.add_server()
     others = [server for server in cluster.servers.values() if server is not new]
@@ -65,6 +66,11 @@ def test_a_new_server_waits_although_it_loses_the_leader_before_it_is_added(star
     state = new.raft._node.context.state
     cluster.run_until(lambda: state.configuration.servers and state.hard_state.catch_up is None)
     cluster.partition([new], others)
+    if restarts:
+        cluster.crash(new)
+        cluster.restart(new)
+        state = new.raft._node.context.state
+        assert state.configuration.servers
     read = new.raft.read_index(60)
     cluster.run(2)
     assert state.configuration.find(new.id) is None and state.leader is None and not read.done()
@@ -73,6 +79,21 @@ def test_a_new_server_waits_although_it_loses_the_leader_before_it_is_added(star
     if added.exception(60) is not None:
         cluster.leader().raft.add_voter(new.id, new.address).result(5)
     read.result(5)
+
+
+def test_a_server_whose_snapshot_covers_its_removal_learns_of_it_from_a_peer(start):
+    cluster = start(servers=4)
+    gone = follower(cluster)
+    put(cluster, "key", "0")
+    cluster.leader().raft.remove_server(gone.id).result(5)
+    cluster.run(1)
+    gone.raft.snapshot().result(5)
+    cluster.crash(gone)
+    cluster.restart(gone)
+    assert gone.raft._node.context.state.configurations.committed.find(gone.id) is None
+
+    with pytest.raises(ReadTimeoutError, match=f"{gone.id} was removed"):
+        gone.raft.read_index(60).result(12)
 
 
 def test_a_peer_that_has_missed_the_addition_proves_no_removal(start):
