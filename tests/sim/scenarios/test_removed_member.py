@@ -48,7 +48,7 @@ def test_calls_fail_at_once_until_the_server_is_added_again(start, history):
         (partial(raft.barrier, 60), NotLeaderError),
         (partial(raft.apply, COMMAND, 60), NotLeaderError),
     ]:
-        with pytest.raises(kind, match=f"{gone.id} was removed") as raised:
+        with pytest.raises(kind, match=f"{gone.id} was removed from its cluster, so") as raised:
             call().result(0.01)
         assert str(copy.copy(raised.value)) == str(raised.value)
 
@@ -92,7 +92,7 @@ def test_a_server_whose_snapshot_covers_its_removal_learns_of_it_from_a_peer(sta
     cluster.restart(gone)
     assert gone.raft._node.context.state.configurations.committed.find(gone.id) is None
 
-    with pytest.raises(ReadTimeoutError, match=f"{gone.id} was removed"):
+    with pytest.raises(ReadTimeoutError, match=f"{gone.id} was removed from its cluster, or its addition"):
         gone.raft.read_index(60).result(12)
 
 
