@@ -7,6 +7,7 @@ import pytest
 
 from pyraft import ConfigError, Configuration, Raft, Store
 from pyraft.core.rules.gap import default_gap_end
+from pyraft.core.state.verdict import Verdict
 from pyraft.logstore import LMDBStore
 from pyraft.recovery import recover_members
 from pyraft.server import Server
@@ -133,6 +134,18 @@ def test_gap_waits_until_a_changed_replay_is_repaired(tmp_path):
     with member(tmp_path, fsm=Counter) as raft:
         assert raft.apply(b"1", WAIT_TIMEOUT, forward=True).result() == 6
         assert raft.last_index > LARGE
+
+
+def test_gap_does_not_copy_a_state_that_the_members_have_rejected(tmp_path):
+    with member(tmp_path, fsm=Counter) as raft:
+        raft.apply(b"5", WAIT_TIMEOUT, forward=True).result()
+    recover(tmp_path)
+    with member(tmp_path, fsm=Counter, snapshot_store=FullDisk(tmp_path)) as raft:
+        wait_for_problem(raft, "--advance 0")
+
+        raft._node.context.fsm.refusal.set_verdict(Verdict("it differed", at=raft.last_index))
+
+        wait_for_problem(raft, "the copy would make that permanent")
 
 
 def test_first_election_names_a_voter_that_is_down_or_was_not_recovered(tmp_path):

@@ -123,6 +123,8 @@ def test_a_divergence_is_not_cleared_while_its_member_is_unchecked():
         (5, "aab", (("0", "1", "2"), False)),
         (1, "abb", (("0", "1", "2"), False)),
         (3, "aabb", (("0", "1", "2", "3"), False)),
+        (4, "aab", (("0", "1", "2"), False)),
+        (3, "aabcd", (("0", "1", "2", "3", "4"), False)),
     ],
 )
 def test_a_majority_needs_most_compared_members_and_a_quorum_of_voters(voters, digests, expected):

@@ -17,6 +17,7 @@ IDS = ["n1", "n2", "n3", "n4", "n5"]
         (IDS[:3], ["n2"], True),
         (IDS[:2], ["n2"], False),  # Both may be wrong.
         (IDS[:3], [], False),
+        (IDS[:3], ["n1"], False),  # A member cannot vouch for itself.
         (IDS, [], True),
     ],
 )

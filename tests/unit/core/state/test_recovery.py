@@ -3,7 +3,13 @@
 import pytest
 
 from pyraft import Configuration, CorruptStoreError, Log, LogType
-from pyraft.core.rules.gap import restore_needs_gap
+from pyraft.core.rules.election import LogPosition
+from pyraft.core.rules.gap import (
+    ELECTION_TERM_GAP,
+    RECOVERY_TERM_GAP,
+    restore_needs_gap,
+    without_recovery_entry,
+)
 from pyraft.core.state.recovery import Recovery, decode_recovery, encode_recovery, gap_mark, marked_gap_end
 
 MEMBERS = Configuration.of_voters({"n1": "a", "n2": "b"})
@@ -32,3 +38,19 @@ def test_only_a_whole_mark_names_a_gap(extensions, end):
 
 def test_a_state_of_no_known_cluster_needs_a_gap_only_if_it_is_ahead():
     assert [restore_needs_gap(index, b"", 5, b"") for index in (4, 5, 6)] == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("previous_term", "skipped", "is_counted"),
+    [
+        (ELECTION_TERM_GAP + 5, RECOVERY_TERM_GAP, False),
+        (ELECTION_TERM_GAP + 5, 1, True),  # An ordinary change of the members, in a recovered cluster.
+        (5, RECOVERY_TERM_GAP, True),  # The first recovery, whose entry every voter has.
+    ],
+)
+def test_an_election_overlooks_only_the_entry_of_a_repeated_recovery(previous_term, skipped, is_counted):
+    last = LogPosition(previous_term + skipped, 9)
+
+    assert without_recovery_entry(last, previous_term) == (
+        last if is_counted else LogPosition(previous_term, 8)
+    )
