@@ -13,6 +13,8 @@ from pyraft.testing.faults.membership import VerifyStates
 from pyraft.testing.sim_kv import KvFsm, encode_command
 from tests.support.simulated import QUICK
 
+pytestmark = pytest.mark.quick
+
 
 class Hashed(KvFsm):
     """A state machine with a field that no result depends on, and with hooks in both halves of its digest."""
@@ -326,3 +328,13 @@ def test_the_fault_that_verifies_states_fails_a_run_in_which_they_differ():
 def test_the_timeout_must_be_a_positive_number(timeout):
     with start(1) as cluster, pytest.raises(ConfigError, match="timeout must be"):
         cluster.leader().raft.verify_state(timeout)
+
+
+def test_a_member_without_a_leader_fails_the_verification_at_once():
+    with start() as cluster:
+        _, alone, _ = roles(cluster)
+        cluster.partition([alone])
+        cluster.run_until(lambda: alone.raft.leader_id is None)
+
+        with pytest.raises(NotLeaderError):
+            alone.raft.verify_state(4.0).result(0.01)
