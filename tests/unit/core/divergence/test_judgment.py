@@ -49,12 +49,12 @@ def test_sharing_the_chosen_state_ends_only_the_refusal_after_a_lost_tie(is_tie)
         assert node.fsm.refusal.is_active != is_tie
 
 
-@pytest.mark.parametrize(("refusing", "chosen"), [((), "n1"), (("n1", "n2"), "n3"), (IDS, None)])
+@pytest.mark.parametrize(("refusing", "chosen"), [((), "n2"), (("n1", "n2"), "n3"), (IDS, None)])
 def test_a_tie_goes_to_the_leader_but_never_to_a_member_that_refuses_calls(refusing, chosen):
     responses = {id: {"is_proven": True, "is_refusing": id in refusing} for id in IDS[:3]}
     members = Configuration.of_voters({id: f"{id}:1" for id in responses})
 
-    assert choose_member(responses, {id: id for id in responses}, members, leader="n1") == chosen
+    assert choose_member(responses, {id: id for id in responses}, members, leader="n2") == chosen
 
 
 def test_a_tie_has_no_winner_if_only_some_digests_include_retained_results():
