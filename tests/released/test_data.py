@@ -12,6 +12,7 @@ from pyraft import Config, Raft
 from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
 from pyraft.core.state.node_state import load_hard_state
 from pyraft.logstore import InmemStore, LMDBStore
+from pyraft.server.trust import FormerClients
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.released.make_data import IDS, Ledger
@@ -122,6 +123,12 @@ def test_every_hard_state_format_version_is_readable(record, ballot):
     store.set(b"Ballot", bytes.fromhex(record))
 
     assert load_hard_state(store) == ballot
+
+
+def test_stored_names_of_revoked_clients_are_readable(tmp_path):
+    (tmp_path / "pyraft.clients").write_bytes("caf\u00e9 kiosk\nreader\n".encode())
+
+    assert FormerClients(tmp_path).record(None) == {"caf\u00e9 kiosk", "reader"}
 
 
 def test_server_starts_from_a_snapshot_written_by_hashicorp_raft(tmp_path):

@@ -67,9 +67,9 @@ def snapshot_of(fsm):
 class Service:
     """The members share one directory. Shell commands from the pages run there, on this service's ports."""
 
-    def __init__(self, home, names=NAMES):
+    def __init__(self, home, names=NAMES, example=EXAMPLE):
         self.base, self.ports, self.processes = free_ports(15)[0], {}, {}
-        self.home, self.host, self.tls, self.headers = shutil.copytree(EXAMPLE, home), "127.0.0.1", None, {}
+        self.home, self.host, self.tls, self.headers = shutil.copytree(example, home), "127.0.0.1", None, {}
         program = home / "bin" / "pyraft"
         program.parent.mkdir()
         program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n')
