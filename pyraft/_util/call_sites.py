@@ -15,8 +15,8 @@ CallSite = tuple[CodeType, int]
 
 _SKIPPED = ("COPY", "EXTENDED_ARG", "NOP", *CONSTANT_LOADS)
 """The instructions that can lie between a call and its test. A constant is the other operand of a comparison."""
-_TESTS = ("TO_BOOL", "UNARY_NOT", "IF_TRUE", "IF_FALSE", "COMPARE_OP")
-"""Parts of the names of the instructions that test a value. The full names differ between Python versions."""
+_TESTS = ("TO_BOOL", "UNARY_NOT", "POP_JUMP_IF_TRUE", "POP_JUMP_IF_FALSE", "COMPARE_OP")
+"""The instructions that test a value."""
 
 
 def find_call_site() -> CallSite | None:
@@ -36,4 +36,4 @@ def is_direct_test(call: CallSite | None, test: CallSite | None) -> bool:
         for instruction in dis.get_instructions(call[0])
         if call[1] < instruction.offset <= test[1] and instruction.opname not in _SKIPPED
     ]
-    return len(steps) == 1 and any(part in steps[0] for part in _TESTS)
+    return len(steps) == 1 and steps[0] in _TESTS

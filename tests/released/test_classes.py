@@ -15,7 +15,7 @@ from tests.support.ports import free_addresses
 from tests.support.project import PROJECT, environment
 from tests.support.releases import PREVIOUS, code_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.promise
 
 IDS = ("n1", "n2", "n3")
 SEEDS = 150
@@ -38,7 +38,6 @@ class Cluster:
     def __init__(self, root, kind, host, stack):
         self.root, self.arguments, self.stack = root, [kind, host], stack
         self.members, self.processes = dict(zip(IDS, free_addresses(3), strict=True)), {}
-        self.codes, self.has_cache = {}, kind == "WithCache"
 
     def start(self, id, code, **variables):
         if old := self.processes.get(id):
@@ -53,7 +52,6 @@ class Cluster:
             text=True,
             env=environment(PYTHONPATH=str(code), **variables),
         )
-        self.codes[id] = code
         self.processes[id] = self.stack.enter_context(process)
         self.stack.callback(process.kill)
 
@@ -71,12 +69,9 @@ class Cluster:
         eventually(lambda: len(self.acknowledged(id)) > before, f"{id} writes")
         expected, views = {name for each in IDS for name in self.acknowledged(each)}, {}
 
-        # The previous release hashes caches, so the digests of such a class are compared within each release.
-        comparable = max(Counter(self.codes.values()).values()) if self.has_cache else 3
-
         def is_compared(each):
             views[each] = view = self.view(each)
-            return view is not None and len(view["digests"]) == comparable
+            return view is not None and len(view["digests"]) == len(IDS)
 
         for each in IDS:
             eventually(lambda each=each: is_compared(each), f"{each} compares all members")

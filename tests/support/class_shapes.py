@@ -12,12 +12,8 @@ from textwrap import indent
 from types import ModuleType
 
 from pyraft import Log, Replicated
+from pyraft._fsm.capabilities import capabilities_of
 from pyraft.store import encode_call
-
-try:
-    from pyraft.fsm import capabilities_of  # The previous release has it there.
-except ImportError:
-    from pyraft._fsm.capabilities import capabilities_of
 
 DEFINITIONS = """
 import heapq, logging, re, threading

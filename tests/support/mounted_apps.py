@@ -20,7 +20,7 @@ _OPEN_APP = partial(App, insecure=True)
 
 @contextmanager
 def mounted(app, path, host="127.0.0.1", **options):
-    web = pytest.importorskip("fastapi").FastAPI()  # `make test-lowest` does not install it.
+    web = pytest.importorskip("fastapi").FastAPI()
     web.mount(path, app)
     server = uvicorn.Server(
         uvicorn.Config(web, log_config=None, ws="none", timeout_graceful_shutdown=1, **options)

@@ -14,13 +14,11 @@ import pytest
 
 from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.releases import PREVIOUS, code_of
 from tests.support.reservations import EXAMPLE, NAMES, clients
 from tests.support.workers import (
     BY_HAND,
     CHECK,
     DEPLOY,
-    DIGEST,
     LINK,
     MOVE,
     OVERDUE_HOLD,
@@ -30,11 +28,10 @@ from tests.support.workers import (
     Machines,
     append,
     edit,
-    fill_in,
 )
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.timeout(900),
     pytest.mark.skipif(sys.platform != "linux", reason="the scripts need flock and /proc"),
 ]
@@ -58,6 +55,13 @@ FAULTY_READ = """
     @query
     def lookup(self, seat: str) -> Record:
         return self.seats.setdefault(seat, {"state": "free"}) if seat == "stray" else self.get(seat)
+"""
+EMBEDDING_HOOK = """
+def post_worker_init(worker):
+    import cluster
+    from pyraft import embed
+
+    cluster.use(embed(cluster.DATA, id={name!r}, members={members}, fsm="queries:ReadableSeats", tls=False))
 """
 SLOW_LOAD = """
     def restore(self, source):
@@ -139,10 +143,8 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
         assert service.send("n1", "/seats/a1") == FREE  # n2 still votes.
 
 
-def test_the_project_of_0_11_moves_on_the_same_directories(tmp_path):
-    old = code_of("e9706019", "examples/workers", "examples/reservations")
-    path = f"{code_of(PREVIOUS)}:{old}"  # Only the previous release can run beside this one.
-    start = f'env PYTHONPATH={path} gunicorn --chdir "$PWD/current" -c "$PWD/current/gunicorn.conf.py" flask_app:app'
+def test_a_site_with_embed_moves_on_the_same_directories(tmp_path):
+    start = 'gunicorn --chdir "$PWD/current" -c "$PWD/current/gunicorn.conf.py" flask_app:app'
 
     def runs_under_supervisord(name):
         code, output = service.shell(name, STATUS)
@@ -152,13 +154,10 @@ def test_the_project_of_0_11_moves_on_the_same_directories(tmp_path):
         (tmp_path / "myapp").mkdir()
         assert service.shell("n3", LINK.replace("/var/lib/myapp", str(tmp_path / "myapp")))[0] == 0
         for name in NAMES:
-            home, callers = service.home / name, f'"the shop" = "{DIGEST}"\n'
-            service.release(name).rename(service.release(name, "2"))
-            first = shutil.copytree(old / "examples/workers", service.release(name))
-            settings = fill_in(first / "settings.toml", tls=[], id=repr(name), members=service.members)
-            (home / "settings.toml").write_text(settings + callers)
-            (home / "callers").write_text(callers)
-            (home / "current").symlink_to(first)
+            service.add_release(name, "2")
+            hook = EMBEDDING_HOOK.format(name=name, members=service.env["MEMBERS"])
+            (service.release(name) / "gunicorn.conf.py").write_text(hook)
+            (service.home / name / "current").symlink_to(service.release(name))
             service.launch(name, start)
         held = service.send("n1", HOLD, "k1")
 

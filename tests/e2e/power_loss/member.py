@@ -5,7 +5,6 @@ import logging
 import threading
 import traceback
 from contextlib import ExitStack, closing, suppress
-from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest.mock import patch
@@ -34,12 +33,10 @@ CONFIG = Config(
 )
 
 MAX_KEYS, MAX_TOTAL_BYTES = 24, 32  # A round has about 50 keys, and an answer has 3 or 4 bytes.
-HAS_KEYS = find_spec("pyraft.store.sqlite.keys") is not None
-"""Whether a ``SqliteFSM`` supports ``call_once``. ``--checkout`` may name an earlier release."""
 
 
 def has_key(number: int) -> bool:
-    return HAS_KEYS and number % 4 != 0
+    return number % 4 != 0
 
 
 class ListFSM(FSM):
@@ -124,9 +121,8 @@ class Sqlite(KeyValue):
     """Most writes use ``call_once``, with limits at which a round forgets keys and answers."""
 
     def __init__(self, stack: ExitStack, path: Path, **options) -> None:
-        if HAS_KEYS:
-            stack.enter_context(patch("pyraft.store.sqlite.keys.MAX_KEYS", MAX_KEYS))
-            stack.enter_context(patch("pyraft.store._retries.call_keys.MAX_TOTAL_BYTES", MAX_TOTAL_BYTES))
+        stack.enter_context(patch("pyraft.store.sqlite.keys.MAX_KEYS", MAX_KEYS))
+        stack.enter_context(patch("pyraft.store._retries.call_keys.MAX_TOTAL_BYTES", MAX_TOTAL_BYTES))
         super().__init__(stack, path, fsm=TableFSM(), store=True, **options)
 
     def submit(self, number: int):

@@ -9,7 +9,7 @@ from pyraft._fsm.capabilities import capabilities_of
 from pyraft.fsm import UpdateNeededError
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import encode_call
-from pyraft.store.versions import BASELINE, EXTENDED_TYPES, raise_version
+from pyraft.store.versions import EXTENDED_TYPES, raise_version
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.class_shapes import define, steps, used
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
@@ -124,10 +124,10 @@ def test_verification_reports_a_later_unsupported_value_until_it_is_gone(tmp_pat
         assert not raft.status().problems
 
 
-@pytest.mark.parametrize(("version", "count"), [(BASELINE, 0), (EXTENDED_TYPES, 1)])
-def test_report_waits_for_the_end_of_a_rollout(version, count):
+@pytest.mark.parametrize("version", [EXTENDED_TYPES - 1, EXTENDED_TYPES])
+def test_report_needs_no_cluster_version(version):
     shop = used(define(**UNSTORABLE["body"]), 0)
     Sessions(shop).apply(Log(1, 1, extensions=raise_version(version)))
     steps(shop, 1)
     shop.digest()
-    assert len(capabilities_of(shop).problems()) == count
+    assert len(capabilities_of(shop).problems()) == 1

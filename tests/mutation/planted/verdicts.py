@@ -53,7 +53,7 @@ TIES = Suite(
         (
             "refusing-member-is-chosen",
             "core/divergence/judgment.py",
-            ' and not response.get("is_refusing", response.get("is_in_doubt"))',
+            ' and not response["is_refusing"]',
             "",
         ),
         (

@@ -165,24 +165,24 @@ def test_a_leader_that_loses_its_quorum_rejects_the_commands_that_wait():
 
 
 @pytest.mark.usefixtures("upgraded_cluster", "short_hour")
-def test_a_cluster_takes_the_baseline_version_at_once():
+def test_a_cluster_takes_the_baseline_version_at_once(lower_baseline):
     with store_cluster() as cluster:
         cluster.leader()
         cluster.run(HOUR - 1.5)
-        assert versions(cluster) == {BASELINE}
+        assert versions(cluster) == {lower_baseline}
 
         cluster.run_until(lambda: versions(cluster) == {MAX_VERSION})
 
 
 @pytest.mark.usefixtures("upgraded_cluster", "short_hour")
-def test_a_leader_whose_state_is_wrong_raises_no_version():
+def test_a_leader_whose_state_is_wrong_raises_no_version(lower_baseline):
     with SimCluster(1, 1, fsm=lambda: Sessions(Store())) as cluster:
         leader = cluster.leader()
         cluster.run(1)  # The duties get their read index, which a refusal would deny them.
         refusal, last = RaftInternals(leader.raft).refusal, leader.raft.last_index
         refusal.set_replay("a result has changed")
         cluster.run(2 * HOUR)
-        assert (versions(cluster), leader.raft.last_index) == ({BASELINE}, last)
+        assert (versions(cluster), leader.raft.last_index) == ({lower_baseline}, last)
 
         refusal.set_replay("")
         cluster.run_until(lambda: versions(cluster) == {MAX_VERSION})

@@ -76,5 +76,5 @@ def test_members_compare_bytes_if_one_reports_no_value(monkeypatch):
 
 
 def next_value(calls, data, on_progress):
-    """Return no value for every third hash, like a member of an earlier release."""
+    """Return no value for every third hash, like a member whose snapshot is too large to decode."""
     return b"value" if next(calls) % 3 else None

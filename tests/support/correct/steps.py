@@ -189,9 +189,6 @@ class Operator:
         assert found == [self.sums[position] for position in positions]
 
     def check_health(self):
-        # An earlier release may raise a false alarm, which the upgrade must clear.
-        if not all(member.is_current for member in self.members):
-            return
         try:
             eventually(lambda: self._run("status", "--strict")[0] == 0, pause=_POLL_SECONDS)
         except AssertionError:

@@ -189,7 +189,7 @@ def test_new_cluster_has_every_feature_although_its_first_leader_dies_at_once(ha
 
 
 @pytest.mark.usefixtures("hidden_sessions")
-def test_cluster_that_was_created_with_an_older_member_waits_for_it():
+def test_cluster_that_was_created_with_an_older_member_waits_for_it(lower_baseline):
     sim = Scenario(3, 7, QUICK)
     with before_the_first_election(sim) as cluster:
         old = cluster.leader()
@@ -206,12 +206,12 @@ def test_cluster_that_was_created_with_an_older_member_waits_for_it():
         cluster.run_until(lambda: old.is_serving)
         sim.open_all()
         cluster.run(3)
-        assert versions(sim) == {BASELINE}  # The rollback period applies.
+        assert versions(sim) == {lower_baseline}  # The rollback period applies.
 
 
-def test_restarted_directory_keeps_the_rollback_period(tmp_path, monkeypatch):
+def test_restarted_directory_keeps_the_rollback_period(tmp_path, monkeypatch, lower_baseline):
     with monkeypatch.context() as patch:
-        patch.setattr("pyraft.store._duties.enabling.MAX_VERSION", BASELINE)
+        patch.setattr("pyraft.store._duties.enabling.MAX_VERSION", lower_baseline)
         with running(tmp_path, 1) as (server,):
             server.client().put("a", b"1").result()
             address = server.raft.status().address
@@ -219,7 +219,7 @@ def test_restarted_directory_keeps_the_rollback_period(tmp_path, monkeypatch):
     with Server(tmp_path / "n1", id="n1", address=address, clients="127.0.0.1:0", config=config()) as server:
         server.client().put("a", b"2").result()
 
-        assert server.fsm.cluster_version == BASELINE
+        assert server.fsm.cluster_version == lower_baseline
 
 
 @pytest.mark.parametrize("code", [ShopV2, CompatibleShopV2])

@@ -221,11 +221,9 @@ def test_constant_is_compared_unless_only_log_lines_name_it():
         replay(source.replace("1, 'a'", "2, 'a'"), pins_of(source))
 
 
-def test_declaration_outlasts_an_edited_log_line_and_may_name_either_digest():
+def test_declaration_outlasts_an_edited_log_line():
     first, edited = pins_of(logs("pass")), logs("cost += 0; log.info('sold')")
     with pytest.raises(UpdateNeededError) as stop:
         replay(edited, first)
     line = re.search(r"`(__same_effect__ = .+?)`", str(stop.value))[1]
     replay(edited.replace("'sold'", "'paid'") + f"    {line}\n", first)
-    whole = pins_of(edited)[1].sources["pin:sell"].hex()[:8]
-    replay(edited + f"    __same_effect__ = ['sell:{whole}']\n", first)
