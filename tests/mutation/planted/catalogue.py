@@ -13,6 +13,7 @@ from . import (
     batching,
     client,
     dissertation,
+    early_failures,
     forwarding,
     log_store,
     network,
@@ -25,6 +26,7 @@ from . import (
     snapshots,
     stale_state,
     state_machines,
+    stops,
     verdicts,
     wakeups,
 )
@@ -49,4 +51,6 @@ SUITES: tuple[Suite, ...] = (
     *stale_state.SUITES,
     *admissions.SUITES,
     *verdicts.SUITES,
+    *stops.SUITES,
+    *early_failures.SUITES,
 )
