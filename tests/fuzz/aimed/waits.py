@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from pyraft._raft.leaderships import Leadership
+from pyraft.core.state.problems import WAS_REMOVED
 from pyraft.errors import RaftShutdownError
 from pyraft.futures import RaftFuture
 from pyraft.log import LogType
@@ -24,6 +25,8 @@ class WaitingApplication:
         self._futures: dict[str, RaftFuture[Any]] = {}
         self._visible = visible_commit(cluster, self._checker.observed)
         self._awaited, self._read_at = self._visible + 2, -1
+        self._was_outside = self._checker.members.find(server.id) is None
+        self._is_refused = False  # Whether the read has failed at once, because the server was removed.
         self._task = cluster.scheduler.spawn(f"user-{server.id}-waits", self._run, self._group)
 
     def missed(self) -> Iterator[str]:
@@ -39,15 +42,10 @@ class WaitingApplication:
         elif self._server in self._checker.voter_sets.member_servers():
             if term and term not in self._led:
                 yield "leaderships"
-            if self._read_at < applied and not self._was_refused():
+            if self._read_at < applied and not self._is_refused:
                 yield "read(until=...)"
             if self._awaited <= applied and "when_applied" in pending:
                 yield "when_applied"
-
-    def _was_refused(self) -> bool:
-        """Return whether the read began while the server was removed, which fails it at once."""
-        read = self._futures.get("read")
-        return read is not None and read.done() and "was removed from its cluster" in str(read.exception())
 
     def close(self) -> None:
         """End the waits, because later checks expect a server without callers."""
@@ -69,6 +67,7 @@ class WaitingApplication:
             return
         futures["when_stopped"].add_done_callback(self._check_stopped)
         futures["when_applied"].add_done_callback(self._check_applied)
+        futures["read"].add_done_callback(self._check_refusal)
         for leadership in self._leaderships:
             self._check_leadership(leadership)
 
@@ -79,6 +78,19 @@ class WaitingApplication:
     def _check_applied(self, future: Any) -> None:
         if future.exception() is None and self._raft.applied_index < self._awaited:
             self._violate("I11", f"resolved when_applied({self._awaited}) early")
+
+    def _check_refusal(self, future: Any) -> None:
+        self._is_refused = WAS_REMOVED in str(future.exception())
+        if self._is_refused and not self._may_be_removed():
+            self._violate("I11", f"failed a read although it is a member: {future.exception()}")
+
+    def _may_be_removed(self) -> bool:
+        """Return whether the server is no member, or its log does not show that it has returned after a removal."""
+        id, checker = self._server.id, self._checker
+        if self._was_outside or checker.members.find(id) is None:
+            return True
+        own = checker.seen(id).disk
+        return checker.membership.removed_at.get(id, 0) > (own.members_index if own.members.find(id) else 0)
 
     def _check_leadership(self, leadership: Leadership) -> None:
         token, committed = leadership.token, self._checker.committed
