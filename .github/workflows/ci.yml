@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
   workflow_call:
 
 permissions:
@@ -13,7 +16,7 @@ jobs:
   test:
     name: ${{ matrix.stage }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -21,10 +24,11 @@ jobs:
           - check
           - quick
           - slow
-          - sqlite
           - power-loss
           - adapters
-          - simulator
+          - nightly
+        exclude: # The schedule, a manual start and the tag of a release also run the nightly stage.
+          - stage: ${{ (github.event_name == 'pull_request' || github.event_name == 'push' && github.ref_type == 'branch') && 'nightly' || 'none' }}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -34,13 +38,13 @@ jobs:
         with:
           python-version: "3.15"
       - uses: actions/setup-go@v6
-        if: matrix.stage == 'slow'
+        if: matrix.stage == 'slow' || matrix.stage == 'nightly'
         with:
           go-version: stable
           cache-dependency-path: tests/e2e/interop/go/*/*.sum
       # The image already has Chromium, iproute2 and a C compiler.
       - name: Install the programs that the tests run
-        if: matrix.stage == 'slow'
+        if: matrix.stage == 'slow' || matrix.stage == 'nightly'
         run: |
           sudo apt-get update
           sudo apt-get install --yes haproxy nginx prometheus sqlite3 zsh

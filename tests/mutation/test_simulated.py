@@ -38,6 +38,7 @@ def with_code(code: str) -> Mutant:
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("code", "problems"),
     [
@@ -81,7 +82,7 @@ def test_reference_errors_are_recognized_even_when_wrapped(output, is_broken):
     assert bool(reference_error(output)) == is_broken
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(capsys):
     # The first dies at import, the others in a server's thread, where the simulator reports a violation.
     working = named("own-vote-saved-after-requests")
@@ -131,7 +132,7 @@ def test_edit_must_match_exactly_once():
             mutated_files(Mutant("wrong", "core/state/node_state.py", before, "", "nothing"))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("short_seeds", "length"), [(0, "long"), (20, "short")])
 def test_mutant_is_caught_within_a_few_seeds(short_seeds, length):
     name = "adopted-term-not-saved"  # One mutant is enough here, because `make mutants` runs them all.
@@ -159,7 +160,7 @@ def test_script_counts_only_if_it_passes_without_the_mutant(monkeypatch, results
     assert report(runner) == is_caught
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_harmless_mutant_is_not_caught():
     harmless = Mutant(
         "harmless", "core/state/node_state.py", "import struct\n", "import struct  # as before\n", "nothing"

@@ -18,7 +18,6 @@ case $call in
 $FAILING) echo '1 failed in 0.1s'; exit 1 ;;
 git*) echo false ;;
 'make test'*) echo '1 passed in 0.1s' ;;
-'make simulate-each'*) printf 'seeds passed: %s\\n' '5 short core' '2 long service' ;;
 esac
 """
 PROGRAMS = (
@@ -51,16 +50,14 @@ def project(tmp_path):
     for name in PROGRAMS:
         (folder / name).write_text(RECORDER)
         (folder / name).chmod(0o755)
-    # At idle priority, the simulator's stage would starve on a busy machine.
-    (folder / "chrt").write_text('#!/bin/sh\nshift 2\nexec "$@"\n')
-    (folder / "chrt").chmod(0o755)
     return tmp_path
 
 
 def test_the_hosted_workflow_has_every_stage():
-    job = yaml.safe_load((PROJECT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]
+    workflow = yaml.load((PROJECT / ".github/workflows/ci.yml").read_text(), yaml.BaseLoader)  # noqa: S506
 
-    assert job["strategy"]["matrix"]["stage"] == run(PROJECT, "--list").stdout.split()
+    assert workflow["jobs"]["test"]["strategy"]["matrix"]["stage"] == run(PROJECT, "--list").stdout.split()
+    assert "schedule" in workflow["on"]
 
 
 def test_an_unknown_stage_lists_the_names_and_runs_nothing(project):
@@ -77,7 +74,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
         (project / "calls").unlink()
         return re.findall(r"^make (?:-j 2 )?(?!env|demo)(\w\S+)", calls, re.MULTILINE)
 
-    stages = run(project, "--list").stdout.split()
+    *stages, nightly = run(project, "--list").stdout.split()
     done = run(project)
     whole = targets()
 
@@ -86,6 +83,8 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
     assert len(whole) == len(stages)
     assert [stage for stage in stages if run(project, stage).returncode] == []
     assert sorted(targets()) == sorted(whole)
+    assert run(project, nightly).stdout.endswith("\n1 passed in 0.1s\n")
+    assert targets() == ["simulate-each", "test-sqlite", "test-nightly"]
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -97,8 +96,6 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
         ("make test *", "quick"),
         ("python * pyuwsgi", "slow"),
         ("make test-slow *", "slow"),
-        ("make test-sqlite *", "sqlite"),
-        ("make simulate*", "simulator"),
         ("make power-loss *", "power-loss"),
         ("make integrations *", "adapters"),
     ],
@@ -110,9 +107,17 @@ def test_a_failed_command_fails_the_run(project, failing, stage, is_alone):
     assert re.search(rf"^{stage} +\d+ s  FAILED.*\nFAILED after", done.stdout, re.MULTILINE)
 
 
+@pytest.mark.parametrize(
+    "failing", ["python * pyuwsgi", "make simulate-each*", "make test-sqlite *", "make test-nightly *"]
+)
+def test_a_failed_command_fails_the_nightly_stage(project, failing):
+    assert run(project, "nightly", failing=failing).returncode == 1
+
+
 @pytest.mark.parametrize("failing", ["", "python * --workload service *"])
-def test_every_workload_completes_its_seeds_without_a_time_limit(project, failing):
-    command = ["make", "-f", PROJECT / "Makefile", "-o", ".venv/.installed", "simulate-each"]
+@pytest.mark.parametrize("target", ["simulate-some", "simulate-each"])
+def test_every_workload_completes_its_seeds_without_a_time_limit(project, failing, target):
+    command = ["make", "-f", PROJECT / "Makefile", "-o", ".venv/.installed", target]
     variables = {"PATH": os.environ["PATH"], "FAILING": failing}
     done = subprocess.run(command, cwd=project, env=variables, capture_output=True, text=True)
     calls = (project / "calls").read_text()

@@ -65,7 +65,7 @@ def test_clean_keeps_other_files(checkout):
     assert contents(checkout) == before
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_site_is_rebuilt_and_cleaned_without_deleting_other_files(checkout):
     write(checkout, "docs/index.md", "ARCHITECTURE.md", "CHANGELOG.md")
     (checkout / "mkdocs.yml").write_text("site_name: test\nhooks: [tools/site_pages.py]")

@@ -20,7 +20,7 @@ for module in pkgutil.walk_packages(pyraft.__path__, "pyraft."):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_every_module_is_imported_without_a_warning():
     """An adapter may lack the package that it adapts."""
     done = subprocess.run([sys.executable, "-W", "error", "-c", PROGRAM], capture_output=True, text=True)

@@ -48,7 +48,7 @@ def test_license_file_matches_the_metadata():
 @needs_make
 def test_make_without_a_target_explains_every_target():
     makefile = read("Makefile").replace("\\\n", " ")  # join continuation lines
-    targets = re.findall(r"^([a-z][\w-]*):(?!=)", makefile, flags=re.MULTILINE)
+    targets = " ".join(re.findall(r"^([a-z][\w -]*):(?!=)", makefile, flags=re.MULTILINE)).split()
     (phony,) = re.findall(r"^\.PHONY: (.*)$", makefile, flags=re.MULTILINE)
 
     explained = re.findall(r"^ *make ([\w-]+)", make(), flags=re.MULTILINE)
@@ -112,6 +112,7 @@ def floor(package: str) -> str:
 # Text that must not appear in any file
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(("what", "pattern"), FORBIDDEN.items(), ids=FORBIDDEN)
 def test_no_file_contains_forbidden_text(what, pattern):
     search = re.compile(pattern)

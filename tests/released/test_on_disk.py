@@ -10,7 +10,7 @@ from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.disk_recorder import ADDRESS, state_after_restart
 from tests.support.releases import code_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.promise
 
 PROGRAM = f"""
 import sys

@@ -15,7 +15,7 @@ from tests.support.project import PROJECT, environment
 from tests.support.releases import PREVIOUS, code_of
 from tests.support.serve_processes import Process, is_ready, pyraft
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 ORDERS = """
 from pyraft import FSM

@@ -83,7 +83,7 @@ def roll(home):
     eventually(lambda: "3 of 3 members have equal states" in run_cli(["verify"], variables)[1], pause=0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.timeout(300)
 def test_no_write_is_lost_or_repeated(tmp_path):
     with_machines(roll, tmp_path)

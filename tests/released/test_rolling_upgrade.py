@@ -19,7 +19,7 @@ from tests.support.releases import PREVIOUS, code_of
 from tests.support.serve_processes import Process, is_ready
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_empty_member_rejoins_beside_the_previous_release(tmp_path, is_upgraded):
     """A leader of either release takes the empty member back, which then elects a leader with an old member."""
@@ -50,7 +50,7 @@ def test_empty_member_rejoins_beside_the_previous_release(tmp_path, is_upgraded)
             kill(id)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.timeout(300)
 def test_rolling_upgrade_and_rollback_of_embedded_raft_servers(tmp_path):
     """Old and new servers exchange entries, votes and snapshots in both directions."""
@@ -79,7 +79,7 @@ def test_rolling_upgrade_and_rollback_of_embedded_raft_servers(tmp_path):
             server.process.wait(WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.timeout(300)
 def test_rolling_upgrade_and_rollback_of_key_value_store_members(tmp_path):
     """Each client command is applied exactly once, whichever version the leader runs."""
@@ -116,7 +116,7 @@ def test_rolling_upgrade_and_rollback_of_key_value_store_members(tmp_path):
     assert counted == list(range(len(counted)))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["replicated", "bookings"])
 def test_members_with_a_manifest_stay_equal_and_healthy_during_an_upgrade(tmp_path, capsys, kind):
     application, ports = APPLICATIONS[kind], free_ports(6)

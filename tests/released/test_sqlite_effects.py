@@ -9,7 +9,7 @@ from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.project import PROJECT, environment
 from tests.support.releases import code_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.promise
 
 EARLIER = "d3480bd1"  # A development version of 0.12, whose highest cluster version is 7.
 PROGRAM = """

@@ -24,6 +24,7 @@ def random_entries(kind, seed):
     return [(log.index, log.term, log.data, log.extensions) for log in logs]
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("kind", replay.FACTORIES)
 def test_random_logs_give_the_same_results_and_snapshots_as_the_release(released_code, kind, seeds=range(8)):
     jobs = [(kind, random_entries(kind, seed), seed) for seed in seeds]

@@ -13,7 +13,7 @@ import pytest
 from tests.search import model, real
 from tests.search.model import Budget, Scenario
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 ONE_ELECTION = Budget(campaigns=1)
 ONE_WIPE = Budget(campaigns=1, writes=1, wipes=1)

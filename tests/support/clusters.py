@@ -224,7 +224,7 @@ class Member:
 
 
 OVER_TCP = os.environ.get("CLUSTERS_OVER") == "tcp"
-"""Whether clusters use TCP by default (``make test-tcp``)."""
+"""Whether clusters use TCP by default, as in ``CLUSTERS_OVER=tcp make test ARGS=tests/integration``."""
 
 
 class Cluster:

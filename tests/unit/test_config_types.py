@@ -37,7 +37,7 @@ def test_durations_are_stored_as_seconds():
             assert kind(**{field.name: value}) == kind()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_type_checker_accepts_durations_and_reads_floats(tmp_path):
     uses = [USE.format(kind=kind.__name__, name=field.name) for kind, field in DURATIONS]
     (tmp_path / "use.py").write_text(IMPORTS + "".join(uses))

@@ -5,7 +5,7 @@ import pytest
 from benchmarks import callers
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_case_succeeds_with_two_callers(capsys):
     callers.main(["--callers", "2"])
 

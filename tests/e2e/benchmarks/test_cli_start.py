@@ -6,7 +6,7 @@ from benchmarks import cli_start
 from tests.support.ports import free_ports
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_tiny_run_prints_every_command(tmp_path, capsys):
     cli_start.run(tmp_path, f"127.0.0.1:{free_ports(1)[0]}", [], rounds=1)
 

@@ -6,7 +6,7 @@ from benchmarks import growth
 from benchmarks.processes import HAS_PROC
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(not HAS_PROC, reason="the benchmark reads /proc")
 def test_a_tiny_run_reports_every_figure_for_both_sizes(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(growth, "_TIMEOUT", 120.0)

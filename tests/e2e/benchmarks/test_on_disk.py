@@ -7,7 +7,7 @@ from benchmarks.processes import HAS_PROC
 from tests.support.ports import free_addresses
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(not HAS_PROC, reason="the benchmark reads /proc")
 def test_a_tiny_run_restarts_and_rebuilds_a_member(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(on_disk, "_TIMEOUT", 120.0)

@@ -15,7 +15,7 @@ def test_each_state_has_its_keys_or_items(name):
     assert len(fsm.open) == (3 if STATES[name].ttl else 0)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(not HAS_PROC, reason="the benchmark reads /proc")
 def test_a_tiny_run_reports_each_event(tmp_path, capsys):
     run(tmp_path, free_addresses(6), "keys", 0.0001)
@@ -24,7 +24,7 @@ def test_a_tiny_run_reports_each_event(tmp_path, capsys):
     assert events == list(STATES["keys"].events)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_tiny_run_of_records_reports_each_event(tmp_path, capsys):
     records.run(tmp_path, free_addresses(3), 0.0001)
 

@@ -9,7 +9,7 @@ from benchmarks import web
 from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ def browser(tmp_path_factory):
         yield browser
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_browsing_continues_after_the_leader_is_killed_and_after_the_quorum_is_lost(browser, servers):
     def open_view(name):
         browser.click(f"a[href='#{name}']")
@@ -77,7 +77,7 @@ def test_browsing_continues_after_the_leader_is_killed_and_after_the_quorum_is_l
     browser.wait_for("Switch to")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_held_migration_and_the_class_version_are_shown(browser, tmp_path):
     with deployed(tmp_path, SqlCents, store=True, hold_migrations=True) as ([server], _):
         browser.open(f"http://{server.clients}/")

@@ -89,6 +89,7 @@ def is_running(pid):
     return True
 
 
+@pytest.mark.nightly
 def test_failed_start_is_reported_despite_the_log_of_an_earlier_run(tmp_path):
     clients, members = free_ports(2)
     (tmp_path / "n1").write_text("no directory")
@@ -102,7 +103,7 @@ def test_failed_start_is_reported_despite_the_log_of_an_earlier_run(tmp_path):
     assert "n1 did not start" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_documented_commands_print_the_documented_output_and_servers_exit(tmp_path):
     with dev(tmp_path) as (clients, output):
         shift = 0

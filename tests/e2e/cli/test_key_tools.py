@@ -67,7 +67,7 @@ def balancer_that_kills(victim, survivor):
             thread.join()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):
     urls = ",".join(f"http://{server.clients}/" for server in servers)
     options = ["--servers", urls, "--timeout", "1m"]

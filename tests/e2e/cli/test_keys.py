@@ -13,7 +13,7 @@ SHORT, LONG = 2.0, 3600.0
 TERM_SECONDS = SHORT / 3
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ttls_run_on_and_a_prefix_is_deleted_once_when_the_leader_is_killed(servers):
     def remaining(member):
         return float(send_http(member, "GET", "/v1/keys/hits").headers.get("pyraft-ttl", LONG))

@@ -69,6 +69,7 @@ def test_store_commands_are_rejected_by_a_custom_state_machine(tmp_path, capsys)
             assert "runs a custom state machine" in capsys.readouterr().err
 
 
+@pytest.mark.nightly
 def test_lock_loss_stops_the_child_and_child_exit_releases_the_lock(server):
     sleeper = "import os, time; print(os.getpid(), flush=True); time.sleep(100)"
     with start(server, "b", "--note", "one", "--", sys.executable, "-c", sleeper) as first:
@@ -212,6 +213,7 @@ def test_daemon_of_a_program_that_finished_keeps_running(server):
     os.kill(int(pid), signal.SIGKILL)
 
 
+@pytest.mark.nightly
 def test_stopped_program_exits_with_4_however_it_ends(tmp_path):
     handlers = ["lambda *_: sys.exit(0)", "lambda *_: sys.exit(7)", "signal.SIG_DFL", "signal.SIG_IGN"]
     step = (

@@ -12,7 +12,7 @@ from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.support.serve_processes import Process, Writer, is_ready
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def get(server, path):

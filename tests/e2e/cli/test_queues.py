@@ -14,7 +14,7 @@ from tests.support.serve_processes import find_leader, is_ready, pyraft
 DELAY = 3.0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_queue_keeps_its_items_attempts_and_limits_when_the_leader_is_killed(servers):
     def cli(*arguments):
         output = pyraft(*arguments, "--json", "--timeout", str(WAIT_TIMEOUT), servers=servers)

@@ -103,7 +103,7 @@ def make_history(rng, cluster, kind, has_sessions):
     return states, backups
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(12))
 def test_each_reachable_entry_gives_the_state_that_the_cluster_had(tmp_path, monkeypatch, capsys, seed):
     monkeypatch.chdir(tmp_path)

@@ -52,7 +52,7 @@ def connect(servers):
     return Client([server.clients for server in servers], ttl=600, timeout=WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_commands_count_once_across_kills_a_restore_and_a_recovery(servers, tmp_path, capsys):
     def pyraft(*arguments):
         return main([*map(str, arguments), "--servers", ",".join(server.clients for server in servers)])

@@ -15,7 +15,7 @@ from tests.support.serve_processes import Writer, is_ready
 from tests.support.serve_processes import pyraft_process as pyraft
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_no_acknowledged_write_is_lost_when_the_leader_and_then_all_are_killed(servers):
     writers = [Writer(servers, name) for name in "ab"]
     for writer in writers:
@@ -59,7 +59,7 @@ def test_no_acknowledged_write_is_lost_when_the_leader_and_then_all_are_killed(s
             assert set(writer.acknowledged) <= held
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_cli_output_and_exit_codes_against_a_real_cluster(servers):
     eventually(lambda: json.loads(pyraft_status(servers))["healthy"], "the cluster is healthy")
     assert pyraft("put", "a b/é", "-", servers=servers, text="red\n") == ""
@@ -107,6 +107,7 @@ sys.exit(main(["serve", *sys.argv[1:]]))
 """
 
 
+@pytest.mark.nightly
 def test_server_exits_on_a_signal_delivered_inside_event_wait(tmp_path):
     (port,) = free_ports(1)
     options = ["--id", "n1", "--address", f"127.0.0.1:{port}", "--clients", "127.0.0.1:0"]

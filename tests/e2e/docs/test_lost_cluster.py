@@ -111,7 +111,7 @@ def repeating(action):
         thread.join(WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_replacement_acknowledges_nothing_early_and_fences_the_old_holders(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_secret(tmp_path)
@@ -241,7 +241,7 @@ class Members:
         shutil.rmtree(id)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_members_that_lost_their_disks_in_turn_join_the_replacement(tmp_path, monkeypatch):
     """n1 and n2 meet n3 before it is lost too, so they record a higher term and an index to catch up with."""
     monkeypatch.chdir(tmp_path)
@@ -396,7 +396,7 @@ class Pods:
             assert client.lock("job").acquire().result().token > GAP
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_pods_are_restored_with_the_command_line_of_the_stateful_set(tmp_path):
     with ExitStack() as stack:
         pods = Pods(stack, tmp_path, 2)  # A third pod would only cost time.
@@ -411,7 +411,7 @@ def test_pods_are_restored_with_the_command_line_of_the_stateful_set(tmp_path):
         pods.check_outcome()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_pods_scale_up_recover_their_quorum_and_scale_down(tmp_path):
     first = next(number for number, code in enumerate(QUORUM) if "/var/lib/pyraft" in code)
     move, recover, add = QUORUM[first : first + 3]

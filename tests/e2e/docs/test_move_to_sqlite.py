@@ -35,7 +35,7 @@ def shell(script, **variables):
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_steps_move_the_state_and_leave_behind_what_the_page_says(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     page = {"__name__": __name__}

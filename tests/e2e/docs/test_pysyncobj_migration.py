@@ -11,6 +11,7 @@ from tests.support.markdown import blocks_of
 from tests.support.project import PROJECT
 
 
+@pytest.mark.nightly
 def test_the_state_is_copied(tmp_path):
     pytest.importorskip("pysyncobj")
     page = (PROJECT / "docs" / "how-to" / "migrate-from-pysyncobj.md").read_text(encoding="utf-8")

@@ -30,6 +30,7 @@ def ledger(name, table=TABLE):
     return kind, lambda *arguments: json.dumps(arguments).encode()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ["Ledger", "LargeLedger", "SqlLedger"])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_retried_requests_take_effect_once_across_crashes(name, seed):

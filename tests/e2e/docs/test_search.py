@@ -37,7 +37,7 @@ hooks: [hooks.py]
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_search_finds_options_messages_and_names_despite_their_punctuation(tmp_path):
     for folder in "docs", "browser":
         (tmp_path / folder).mkdir()

@@ -89,7 +89,7 @@ def follow(home):
     stop(members)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_the_cluster_is_founded_grown_and_replaced(tmp_path):
     with_machines(follow, tmp_path)
@@ -158,7 +158,7 @@ def follow_the_service(home):
     assert [post("a1/buy?owner=ann", "k2"), post("a1/refund?owner=ann", "k3")] == [sold, {"refund": 1}]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(not (shutil.which("openssl") and shutil.which("curl")), reason="needs openssl and curl")
 def test_the_service_is_founded_backed_up_repaired_and_released(tmp_path):
     with_machines(follow_the_service, tmp_path)

@@ -39,7 +39,7 @@ def check(*files):
     return done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_code_blocks_and_examples_pass_mypy(tmp_path):
     files = []
     for block, program in PROGRAMS:

@@ -23,7 +23,7 @@ from tests.support.serve_processes import Process, find_leader, is_ready, pyraft
 from tests.support.web_page import DEVELOP
 from tests.support.workers import edit, environment
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 SENT = {302, 303}
 

@@ -67,6 +67,7 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+@pytest.mark.nightly
 def test_gunicorn_workers_share_a_member_across_a_kill_hup_and_usr2(site):
     state = site.home / "state.py"
     state.write_text(STATE.format(version="1"))
@@ -143,6 +144,7 @@ def test_gunicorn_worker_uses_a_client_lock_and_mapping_from_import_time(site, o
         assert "Traceback" not in (site.home / "web.log").read_text()
 
 
+@pytest.mark.nightly
 def test_uvicorn_workers_share_a_member_whose_state_machine_is_in_the_application_module(site):
     host, port = site.address.split(":")
     command = ["uvicorn", "--workers", "3", "--lifespan", "off", "--host", host, "--port", port]
@@ -171,6 +173,7 @@ def test_gunicorn_deploys_and_rolls_back_through_a_symlink(site):
             site.wait_for(lambda page: page["version"] == version, f"release {version} serves")  # noqa: B023
 
 
+@pytest.mark.nightly
 def test_commands_of_the_reference_page_deploy_and_go_back(site):
     page = (ROOT / "docs" / "reference" / "embed.md").read_text(encoding="utf-8")
     blocks = [block.code for block in blocks_of(page, "page") if "/srv/myapp" in block.code]
@@ -212,6 +215,7 @@ def test_recipe_of_the_reference_page_serves_across_a_killed_member(tmp_path, op
         assert site.wait_for(lambda page: "visits" in page, "the member is back")["visits"] > before
 
 
+@pytest.mark.nightly
 def test_command_of_the_reference_page_replaces_the_embedded_member(tmp_path):
     site = Site(tmp_path, probe="")
     write_secret(tmp_path)

@@ -52,7 +52,7 @@ with Raft.open(id, id=id, fsm=Items(), bootstrap=members, config=config, **parts
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_nothing_is_lost_or_repeated_through_kills_a_wiped_disk_and_a_snapshot_transfer(tmp_path):
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     processes, current, runs = {}, {}, []

@@ -110,6 +110,7 @@ def parse_settings(text):
     return dict(line.split("=", 1) for line in text.splitlines() if line and not line.startswith("#"))
 
 
+@pytest.mark.promise
 def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
     settings = parse_settings((DEPLOY / "member").read_text())
     _, *arguments = expand_exec_start(settings)
@@ -289,6 +290,7 @@ def test_pod_listens_on_loopback_for_port_forward_and_sidecars(pod, program):
     assert advertised == f"{pod}.pyraft.default.svc.cluster.local:7000"
 
 
+@pytest.mark.nightly
 def test_pod_that_may_not_found_a_cluster_stays_alive_and_is_not_ready(program, tokens, tmp_path):
     program.write_text(PROGRAM)
     members, clients = free_ports(2)
@@ -353,7 +355,7 @@ def can_mount_hosts_file():
         return False
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.skipif(not can_mount_hosts_file(), reason="requires root and mount namespaces")
 def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tmp_path):
     members, clients = free_ports(2)

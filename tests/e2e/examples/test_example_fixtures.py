@@ -26,9 +26,9 @@ MISTAKES = {
         ("reservations", "get"),
         ("workers", "get"),
         ("workers", "bug"),
-        pytest.param("reservations", "overdue", marks=pytest.mark.slow),
-        pytest.param("workers", "overdue", marks=pytest.mark.slow),
-        pytest.param("workers", "version", marks=pytest.mark.slow),
+        pytest.param("reservations", "overdue", marks=pytest.mark.nightly),
+        pytest.param("workers", "overdue", marks=pytest.mark.nightly),
+        pytest.param("workers", "version", marks=pytest.mark.nightly),
     ],
 )
 def test_mistake_fails_the_tests_of_a_copy(tmp_path, example, mistake):

@@ -98,7 +98,7 @@ def test_cluster_lifecycle_with_snapshot_membership_changes_and_transfer(tmp_pat
 JOBS = PROJECT / "examples" / "job_scheduler.py"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_jobs_run_once_despite_leader_stop_and_killed_worker(tmp_path):
     process = subprocess.run(
         [sys.executable, str(JOBS), str(free_base())],
@@ -136,6 +136,7 @@ def run_in(folder: Path, *arguments: str) -> str:
     return process.stdout + process.stderr
 
 
+@pytest.mark.nightly
 def test_lock_service_tests_pass(tmp_path):
     output = run_in(tmp_path, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_locks.py")
 
@@ -154,6 +155,7 @@ for _ in range(2):
 """
 
 
+@pytest.mark.nightly
 def test_bug_reproduces_with_reported_seed(tmp_path):
     output = run_in(tmp_path, "-c", RUN_TWICE_SCRIPT)
 
@@ -165,7 +167,7 @@ def test_bug_reproduces_with_reported_seed(tmp_path):
 # failover_demo/
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_quick_demo_loses_no_writes_and_cleans_up(tmp_path):
     process = subprocess.run(
         [sys.executable, str(DEMO / "main.py"), "--quick"],
@@ -184,7 +186,7 @@ def test_quick_demo_loses_no_writes_and_cleans_up(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @needs_proc
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_no_server_outlives_the_demo(number, tmp_path):
@@ -239,7 +241,7 @@ print(started.stop())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_demo_retries_startup_when_port_is_taken(tmp_path):
     process = subprocess.run(
         [sys.executable, "-c", PORT_TAKEN_SCRIPT, str(tmp_path)],

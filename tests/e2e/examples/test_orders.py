@@ -33,7 +33,7 @@ def stored_orders(directory):
         return None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_order_counts_once_although_each_member_is_killed(tmp_path):
     base = free_base()
 

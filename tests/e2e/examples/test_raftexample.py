@@ -134,7 +134,7 @@ def cluster(tmp_path):
         yield cluster
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 def test_readme_walkthrough(cluster):
     for id in (1, 2, 3):
@@ -172,7 +172,7 @@ def test_readme_walkthrough(cluster):
     assert (codes, "Traceback" in stderr) == ([0, 0], False), stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leader_can_be_removed(cluster):
     for id in (1, 2, 3):
         cluster.start(id)

@@ -102,7 +102,7 @@ def test_another_machine_runs_a_tick_that_failed(server):
         assert run_once(client, "failing", 60, lambda tick: None)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_cron_script_and_the_command_line_of_the_page_run_once(server):
     def outputs(*command):
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYRAFT_SERVERS": server.clients}

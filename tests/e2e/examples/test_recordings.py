@@ -141,6 +141,7 @@ class Repository:
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
 
 
+@pytest.mark.nightly
 @needs_git
 def test_late_recording_replaces_that_of_a_committed_edit(tmp_path):
     repository = Repository(tmp_path, source=".", tests=".")
@@ -154,6 +155,7 @@ def test_late_recording_replaces_that_of_a_committed_edit(tmp_path):
     assert DIVERGES in repository.check()
 
 
+@pytest.mark.nightly
 @needs_git
 def test_late_recording_can_be_repeated_and_keeps_uncommitted_edits(tmp_path):
     repository = Repository(tmp_path, source="src", tests="tests")
@@ -174,6 +176,7 @@ def test_late_recording_can_be_repeated_and_keeps_uncommitted_edits(tmp_path):
     assert repository.check() == ""
 
 
+@pytest.mark.nightly
 @needs_git
 def test_late_recording_fails_and_changes_nothing_without_the_commit_or_with_newer_calls(tmp_path):
     repository = Repository(tmp_path, source=".", tests="tests")

@@ -37,7 +37,7 @@ def write(raft, count):
             future.exception()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="the runbook reads /proc")
 def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path):
     with closing(Service(tmp_path / "service")) as service:

@@ -126,6 +126,7 @@ def losing_responses(store, is_lost):
     return handling(store, "before-send.s3", send)
 
 
+@pytest.mark.nightly
 def test_store_passes_the_conformance_check(example, prefix, tmp_path):
     check_snapshot_store(lambda path: example.S3SnapshotStore(BUCKET, f"{prefix}/{path.name}"), tmp_path)
 
@@ -280,6 +281,7 @@ def test_changed_data_is_corrupt_and_a_missing_bucket_is_not_empty(example, stor
         example.S3SnapshotStore("missing", prefix).list()
 
 
+@pytest.mark.nightly
 def test_memory_does_not_grow_with_the_snapshot(s3, prefix):
     # In this process, the server's memory would count too.
     program = f"""

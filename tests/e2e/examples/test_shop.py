@@ -46,7 +46,7 @@ def cli(site, *arguments):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(300)
 def test_rollout_fails_no_request_and_alters_no_order(tmp_path):
     sites = {id: Site(tmp_path / id) for id in ("n1", "n2", "n3")}

@@ -140,7 +140,7 @@ def test_the_member_the_check_and_the_runbook_skip_an_unreadable_lost_and_found(
     assert member.returncode == 0 and (project / "saved/data.mdb").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.parametrize("command", DEVELOP.splitlines(), ids=["flask", "django"])
 def test_development_shows_the_state_machine_and_runs_the_task(tmp_path, command):

@@ -15,7 +15,7 @@ from tests.e2e.faults.network import UnavailableError
 from tests.e2e.faults.scenarios import Result
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(300)  # Takes about twenty seconds on an idle machine.
 @pytest.mark.parametrize("scenario", ["hung-disk", "large-packets", "hanging-fsm", "black-hole"])
 def test_a_new_leader_serves_every_client_while_the_fault_lasts(scenario, tmp_path):

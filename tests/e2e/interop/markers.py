@@ -13,7 +13,7 @@ TRANSPORTS = pytest.mark.parametrize("transport", ["tcp", "grpc"])
 
 MARKS = [
     pytest.mark.interop,
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.timeout(600),
     pytest.mark.skipif(sys.platform != "linux", reason="the relays need Linux's /proc"),
 ]

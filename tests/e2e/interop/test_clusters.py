@@ -25,6 +25,7 @@ pytestmark = MARKS
 MIXED_FIVE = ("go", "py", "go", "py", "go")
 
 
+@pytest.mark.nightly(promises=["grpc-py-py-go"])
 @pytest.mark.parametrize(
     ("transport", "languages"),
     [

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.interop.clusters import Cluster
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.interop, pytest.mark.nightly, pytest.mark.timeout(120)]
 
 
 @pytest.mark.parametrize("store", ["boltdb", "wal"])

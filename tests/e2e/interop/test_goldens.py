@@ -11,7 +11,7 @@ from tests.e2e.interop.markers import built_or_skip
 from tests.support import grpc_messages as grpc
 from tests.support import tcp_messages as tcp
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.interop, pytest.mark.nightly, pytest.mark.timeout(600)]
 
 MODULE = Path(__file__).parent / "go" / "goldens"
 

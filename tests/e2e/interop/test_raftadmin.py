@@ -13,7 +13,7 @@ from pyraft.transport import GrpcTransport
 from tests.e2e.interop.markers import built_or_skip
 from tests.support.clusters import Recorder, config, settle
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.interop, pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

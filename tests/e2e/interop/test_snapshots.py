@@ -11,7 +11,7 @@ from pyraft.snapshots import FileSnapshotStore
 from tests.e2e.interop.markers import built_or_skip
 from tests.unit.snapshots.helpers import TRANSPORT, ids, read
 
-pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.interop, pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

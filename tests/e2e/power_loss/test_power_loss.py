@@ -55,7 +55,7 @@ def test_a_sync_fails_once_and_not_even_the_next_process_stores_its_page(how, tm
 
 
 @needs_recorder
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(300)  # Takes a few seconds on an idle machine.
 @pytest.mark.parametrize("subject", ["store", "plain"])
 def test_lost_writes_are_reported_if_the_disks_ignore_syncs(subject, tmp_path, monkeypatch, capfd):

@@ -95,6 +95,7 @@ def cli(proxy, capfd):
     return run
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("proxy", [HAPROXY], indirect=True)
 def test_health_checks_follow_the_readiness_of_the_members(proxy, members):
     up = dict.fromkeys(members, ("UP", "L7OK"))
@@ -118,6 +119,7 @@ def test_probes_and_same_origin_writes_pass(proxy):
     assert send_http(proxy, "PUT", "/v1/keys/origin", b"", origin=f"http://{proxy.clients}").status < 300
 
 
+@pytest.mark.nightly
 @both_proxies
 def test_client_writes_apply_once_while_the_leader_is_killed(proxy, members, client):
     key, leader = f"{proxy.name}/client", members[leader_id(members)]
@@ -132,6 +134,7 @@ def test_client_writes_apply_once_while_the_leader_is_killed(proxy, members, cli
         assert client.get(key).result().value == b"%d" % count
 
 
+@pytest.mark.nightly
 @both_proxies
 def test_cli_works_while_a_member_is_down(proxy, members, cli):
     key = f"{proxy.name}/cli"
@@ -161,6 +164,7 @@ def cli_watch(proxy, prefix):
             reader.join(WAIT_TIMEOUT)
 
 
+@pytest.mark.nightly
 @both_proxies
 def test_watches_resume_when_their_member_is_killed(proxy, members, client):
     prefix = f"{proxy.name}/watch/"
@@ -203,6 +207,7 @@ def test_awkward_keys_are_not_changed(proxy, members, client, cli):
     assert len(cli("members", "--json").splitlines()) == len(members)
 
 
+@pytest.mark.nightly
 @both_proxies
 def test_backup_is_restored_through_any_member(proxy, members, cli, tmp_path):
     value = random.Random(0).randbytes(1_500_000)  # above nginx's default limit of 1 MiB for a body

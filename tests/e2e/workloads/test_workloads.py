@@ -17,7 +17,7 @@ from tests.e2e.workloads.checkers import (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(300)  # Takes about ten seconds on an idle machine.
 @pytest.mark.parametrize("kind", KINDS)
 def test_invariants_hold_under_faults(kind, tmp_path):

@@ -272,6 +272,7 @@ def test_server_wiped_during_first_election_rejoins(tmp_path):
             cluster.check_one_leader_per_term()
 
 
+@pytest.mark.nightly
 def test_three_servers_started_simultaneously_always_elect_a_leader():
     """Repeated many times, in memory and with short timeouts. All three servers must take part every time."""
     for _ in range(50):

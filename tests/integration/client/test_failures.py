@@ -23,6 +23,7 @@ def leader_of(client, processes):
     return next(process for process in processes if process.clients.endswith(f":{port}"))
 
 
+@pytest.mark.nightly
 def test_writes_are_applied_exactly_once_when_the_leader_is_killed(servers):  # noqa: F811
     with Client([servers[0].clients], timeout=WAIT_TIMEOUT) as client:
         before = [client.add("count") for _ in range(200)]

@@ -39,6 +39,7 @@ def run(program, directory):
     return done.stdout
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "transport",
     ["InmemTransport(InmemNetwork(), 'n1')", "GrpcTransport('127.0.0.1:0')", "TcpTransport('127.0.0.1:0')"],
@@ -71,6 +72,7 @@ with open_server() as raft:
     assert run(program, tmp_path) == "5\n6\n"
 
 
+@pytest.mark.nightly
 def test_child_exits_with_block_as_it_would_without_server(tmp_path):
     """The child leaves the block through ``sys.exit``, through its own exception, or by reaching the end."""
     program = """

@@ -55,7 +55,7 @@ RAFT, SERVER = 'Raft.open("data", fsm=Store(), **settings)', 'Server("data", cli
         (RAFT, "self.raft.shutdown().result()", "refused"),
         (RAFT, "self.raft.wait_stopped()", "refused"),
         (RAFT, "self.raft.__exit__(None, None, None)", "returned"),
-        pytest.param(SERVER, "self.server.stop()", "refused", marks=pytest.mark.slow),
+        pytest.param(SERVER, "self.server.stop()", "refused", marks=pytest.mark.nightly),
     ],
 )
 def test_a_program_exits_although_a_finalizer_and_an_open_block_wait_for_its_server(

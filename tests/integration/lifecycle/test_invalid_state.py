@@ -659,6 +659,7 @@ OVER_GRPC = (
 )
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.parametrize("parts", [IN_MEMORY, OVER_GRPC], ids=["in memory", "gRPC"])
 def test_every_call_in_forked_child_fails_and_parent_continues(tmp_path, parts):

@@ -97,7 +97,7 @@ with socket.socket() as reserved:
 PROGRAMS = {"tls": TLS + SERVERS, "tracing": TRACING + SERVERS, "tcp": LIBRARY, "client": CLIENT}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_no_module_is_first_imported_on_a_background_thread(name, tmp_path):
     if name == "tls":

@@ -2,6 +2,8 @@
 
 import threading
 
+import pytest
+
 from pyraft import NothingNewToSnapshotError, NotLeaderError, TransferFailedError
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
 
@@ -56,6 +58,7 @@ def snapshot_everywhere(cluster: Cluster) -> None:
                 pass
 
 
+@pytest.mark.nightly
 def test_membership_changes_and_restarts_under_writes_lose_nothing(tmp_path):
     with Cluster(root=tmp_path, settings=config(2.0, **SETTINGS), over_grpc=True) as cluster:
         cluster.start()

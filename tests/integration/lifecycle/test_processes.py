@@ -81,7 +81,7 @@ MIB = 200  # size of the state
 MAX_EXTRA_MIB = 64
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="anonymous memory is counted as Linux does")
 @pytest.mark.parametrize("transport", ["grpc", "tcp"])

@@ -237,7 +237,7 @@ async def apply(register: Raft[Register], opaque: Raft[Opaque], total: Raft[Tota
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_type_checker_knows_the_types_of_futures_and_of_the_fsm(tmp_path):
     (tmp_path / "use.py").write_text(USE_OF_FUTURES + USE_OF_READ + USE_OF_APPLY)
     # In this process, mypy would change the garbage collector's settings for all later tests.

@@ -17,6 +17,8 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from pyraft.errors import ConfigError, LogNotFoundError, StorageError
 from pyraft.log import Log
 from pyraft.logstore.lmdb_store import LMDBStore
@@ -165,6 +167,7 @@ def main(directory: str, first: str, last: str) -> None:
     print(json.dumps([results, bad]))
 
 
+@pytest.mark.nightly
 def test_corrupt_files_are_rejected_or_harmless(tmp_path):
     command = [
         sys.executable,

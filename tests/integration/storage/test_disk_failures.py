@@ -377,6 +377,7 @@ def _can_mount() -> bool:
     return tried.returncode == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(
     not _can_mount(), reason="no user namespaces here: a full disk is only injected, by the tests above"
 )

@@ -282,6 +282,7 @@ def test_file_missing_only_free_pages_is_healthy(path, monkeypatch):
     store.close()
 
 
+@pytest.mark.nightly
 def test_free_list_record_with_surplus_pages_is_healthy(path):
     """LMDB does not shrink a record that it has just written, which can happen after a large deletion."""
     store = LMDBStore(path, sync=False)
@@ -439,6 +440,7 @@ def test_partially_created_store_can_be_opened(path, marker, data):
     assert not (path / "pyraft.creating").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("call", ["fsync", "open_db", "_write_identity"])
 def test_crash_at_any_creation_step_leaves_directory_that_opens(path, call):
     # Call os._exit at the nth call, for every possible n.
@@ -1497,6 +1499,7 @@ def test_creation_marker_left_by_crash_is_removed(filled):
     assert not (filled / "pyraft.creating").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("call", ["fsync", "_write_identity"])
 def test_crash_while_adding_journal_leaves_store_that_opens(filled, tmp_path, call):
     without_journal(filled)

@@ -137,7 +137,7 @@ class StoreMachine(RuleBasedStateMachine):
             verify.check_data_file(self.home / "data.mdb")
 
 
-TestLMDBStoreModel = StoreMachine.TestCase
+TestLMDBStoreModel = pytest.mark.nightly(StoreMachine.TestCase)
 TestLMDBStoreModel.settings = settings(
     max_examples=40, stateful_step_count=25, deadline=None, derandomize=True
 )

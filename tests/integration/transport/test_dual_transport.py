@@ -77,7 +77,7 @@ def open_pipeline(sender, receiver):
     return pipeline, events
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("sender", [DualTransport, GrpcTransport])
 def test_the_transport_contracts_hold_over_tcp_and_over_the_relay(sender):
     check_transport(lambda: (sender("127.0.0.1:0"), DualTransport("127.0.0.1:0")))

@@ -353,6 +353,7 @@ def test_snapshot_fails_immediately_when_the_sender_is_killed(make, child, handl
     assert isinstance(handler.outcomes.get(timeout=10), TransportError)
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs /proc to measure memory")
 def test_large_snapshot_uses_bounded_memory(child):
     process = child("""
@@ -367,6 +368,7 @@ print(memory_peak() - before)
     assert grown < 24 * 2**20, f"{grown} bytes more for a snapshot of 64 MiB"
 
 
+@pytest.mark.nightly
 def test_process_can_exit_during_a_snapshot(child):
     process = child("""
 server, client, handler = GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0"), Storing()

@@ -315,6 +315,7 @@ def test_oversized_message_fails_without_affecting_later_calls(make):
     assert client.call(peer, append(1, size=50_000), 10).success
 
 
+@pytest.mark.nightly
 def test_full_size_batch_from_a_go_leader_is_accepted(make):
     """hashicorp/raft batches 64 entries regardless of size. 1 MiB per entry is twice its recommended maximum."""
     server, client = make(Answering()), make()

@@ -25,7 +25,7 @@ class Digesting(Recorder):
         return hashlib.sha256(b"".join(self.applied)).digest()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_transport_contracts_hold():
     check_transport(lambda: (HttpTransport("127.0.0.1:0"), HttpTransport("127.0.0.1:0")))
 

@@ -86,7 +86,7 @@ def test_client_of_a_silent_server_times_out(mute, scheme):
             assert isinstance(future.exception(WAIT_TIMEOUT), RaftError)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @each_transport
 def test_locks_ttls_and_leadership(make, tmp_path):
     transports = {id: make() for id in ("n1", "n2", "n3")}

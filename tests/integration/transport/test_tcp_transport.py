@@ -84,10 +84,12 @@ def read_until_closed(sock):
     return data
 
 
+@pytest.mark.nightly
 def test_transport_contract_holds():
     check_transport(lambda: (TcpTransport("127.0.0.1:0"), TcpTransport("127.0.0.1:0")))
 
 
+@pytest.mark.nightly
 def test_transport_contract_holds_without_a_pool():
     check_transport(lambda: tuple(TcpTransport("127.0.0.1:0", max_pool=0, timeout=5) for _ in "ab"))
 
@@ -589,6 +591,7 @@ def test_killed_peer_is_detected_immediately(make):
         server.communicate()
 
 
+@pytest.mark.nightly
 def test_process_exits_without_closing_its_transport():
     program = child(
         "import threading; transport.pipeline(Server('b', transport.local_address), print, print)"
@@ -691,6 +694,7 @@ def test_stalled_snapshot_sender_times_out(make, monkeypatch):
 # ── TLS ──
 
 
+@pytest.mark.nightly
 def test_transport_contract_holds_over_tls(authority):
     tls = authority("promises")
     check_transport(lambda: (TcpTransport("127.0.0.1:0", tls=tls), TcpTransport("127.0.0.1:0", tls=tls)))

@@ -3,10 +3,13 @@
 import argparse
 import sys
 from collections import defaultdict
+from functools import partial
 
 from tests.mutation.simulated.failing_tests import TIMED_OUT, TIMEOUT, BrokenMutantError, find_failing_test
 
 from .catalogue import SUITES
+
+_ONLY_NIGHTLY = [f"--skip-part={part}" for part in ("quick", "consistency", "slow")]
 
 
 def main(arguments: list[str]) -> int:
@@ -25,13 +28,16 @@ def main(arguments: list[str]) -> int:
     if not chosen:
         print(f"no mutant name contains {' or '.join(names)}", file=sys.stderr)
         return 2
-    survivors, broken = [], []
+    survivors, broken, nightly = [], [], []
     finders: dict[tuple[str, ...], list[str]] = defaultdict(list)
     for mutant, tests in chosen:
         # Run the tests that caught the previous mutants first, because neighboring mutants tend to break the
         # same behavior.
+        find, ordered = partial(find_failing_test, mutant), (*reversed(finders[tests]), *tests)
         try:
-            caught_by = find_failing_test(mutant, (*reversed(finders[tests]), *tests), options.seconds_each)
+            caught_by = find((*ordered, "--skip-part=nightly"), options.seconds_each)
+            if not caught_by and (caught_by := find((*ordered, *_ONLY_NIGHTLY), options.seconds_each)):
+                nightly.append(mutant.name)
         except BrokenMutantError as error:
             print(f"{mutant.name}: BROKEN: {error}", flush=True)
             broken.append(mutant.name)
@@ -42,6 +48,8 @@ def main(arguments: list[str]) -> int:
         elif caught_by != TIMED_OUT and caught_by not in finders[tests]:
             finders[tests].append(caught_by)
     print(f"{len(chosen) - len(survivors) - len(broken)} of {len(chosen)} caught, {len(broken)} broken")
+    if nightly:
+        print(f"only nightly tests have caught {', '.join(nightly)}; mark one for each as a promise")
     return 1 if survivors or broken else 0
 
 

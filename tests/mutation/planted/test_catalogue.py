@@ -24,6 +24,7 @@ def test_mutant_applies_and_has_no_stale_references(mutant):
     assert stale_references(mutant) == []
 
 
+@pytest.mark.nightly
 def test_real_bug_is_caught_and_a_harmless_mutant_is_not():
     tests = ("tests/unit/runtime/test_durations.py",)
     file, before = "runtime/durations.py", "import re\n"
@@ -39,7 +40,7 @@ def test_real_bug_is_caught_and_a_harmless_mutant_is_not():
         find_failing_test(broken, tests)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("after", "error"),
     [

@@ -45,7 +45,7 @@ def find_failing_test(mutant: Mutant, tests: tuple[str, ...], seconds: float = T
         # This is pytest's own timeout, which terminates the process.
         if "Timeout (" in done.stdout + done.stderr:
             return TIMED_OUT
-        if done.returncode not in (0, 1):
+        if done.returncode not in (0, 1, 5):  # 5 means that every test was deselected.
             raise RuntimeError(f"{mutant.name}: pytest could not run:\n{done.stdout}{done.stderr}")
         failed = [
             line for line in done.stdout.splitlines() if line.startswith(("FAILED tests", "ERROR tests"))

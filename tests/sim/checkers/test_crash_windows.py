@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.state import WINDOWS
@@ -13,6 +15,7 @@ from tests.support.simulated import QUICK
 SHORT_LOGS = replace(QUICK, snapshot_interval=0.1, snapshot_threshold=5, trailing_logs=3)
 
 
+@pytest.mark.nightly
 def test_crashes_hit_every_window():
     # This test is slower than most, but it shows that recovery is simulated after every kind of crash.
     faults = [CrashBetweenSteps(0.01, 1000.0), CutNewLeader(0.5, 1.0), CrashAfterSnapshot(1.0, 1.0)]

@@ -86,6 +86,7 @@ def test_election_that_never_ends_on_slow_disks_is_detected(cluster, monkeypatch
         check(cluster, LastingFault.SLOW_DISK)
 
 
+@pytest.mark.nightly
 def test_writes_that_do_not_resume_are_detected(cluster, monkeypatch):
     monkeypatch.setattr(cluster, "heal", lambda: None)
 
@@ -99,6 +100,7 @@ def test_health_during_a_stall_is_detected(cluster, fault):
         check(cluster, fault, request=reporting(cluster, True))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("fault", "text"), [(LastingFault.SLOW_FSM, "writes succeed"), (LastingFault.HUNG_FSM, "the fault ended")]
 )

@@ -192,6 +192,7 @@ def test_non_voter_that_becomes_leader_is_detected(cluster):
     assert_violation(cluster, "I1", "not a voter in its own configuration", 0.001)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_broken", [False, True], ids=["as it is", "a leader that asks nobody"])
 def test_requests_at_resume_reach_deposed_leaders(monkeypatch, is_broken):
     if is_broken:

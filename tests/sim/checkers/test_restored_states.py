@@ -10,6 +10,7 @@ from tests.fuzz.service.cluster import ServiceCluster
 from tests.fuzz.service.limits import TightLimits
 
 
+@pytest.mark.nightly
 def test_clients_are_rejected_at_tight_limits_and_recover_afterwards():
     with ServiceCluster(3, 1, faults=[TightLimits(0.3, 0.3)]) as cluster:
         cluster.client(rate=20.0, keys=20)

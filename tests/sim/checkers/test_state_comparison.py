@@ -45,6 +45,7 @@ class Drifts(Streams):
         return result
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("fsm", [Streams, Drifts])
 def test_states_from_streamed_snapshots_are_compared(fsm):
     Streams.made.clear()
@@ -114,6 +115,7 @@ class Aliased(Numbering):
         return Live(self)
 
 
+@pytest.mark.nightly
 def test_snapshot_that_omits_state_visible_only_in_results_is_detected():
     run_with_restarts(Numbering)
     with pytest.raises(
@@ -146,6 +148,7 @@ class ForgetfulAndRejecting(Rejecting, Forgetful):
         raise ValueError(f"no {self.commands}")
 
 
+@pytest.mark.nightly
 def test_command_rejected_by_the_fsm_counts_as_applied():
     run_with_restarts(Rejecting)
     with pytest.raises(

@@ -54,6 +54,7 @@ class Text(Sums):
         return "a summary for people"
 
 
+@pytest.mark.nightly
 def test_correct_digest_passes():
     check_fsm(Deferred, COMMANDS)
 

@@ -504,11 +504,13 @@ BROKEN = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", GOOD, ids=lambda kind: kind.__name__)
 def test_correct_state_machine_passes(kind):
     check_fsm(kind, COMMANDS)
 
 
+@pytest.mark.nightly
 def test_simulators_kv_fsm_passes():
     operations = [("put", "a"), ("append", "b"), ("cas", "ab", "c"), ("cas", "x", "y"), ("get",)]
     check_fsm(KvFsm, [encode_command(f"k{i % 3}", operations[i % 5]) for i in range(40)] + [b"no JSON"])
@@ -572,6 +574,7 @@ def test_restore_sees_the_context_variables_of_the_caller():
     check_fsm(Reads, COMMANDS)
 
 
+@pytest.mark.nightly
 def test_single_command_is_enough_for_the_check():
     check_fsm(Sums, [b"1 x"])
     with pytest.raises(AssertionError, match="apply_is_deterministic"):
@@ -616,6 +619,7 @@ print("checked")
 """
 
 
+@pytest.mark.nightly
 def test_check_at_import_time_does_not_spawn_processes_recursively(tmp_path):
     (tmp_path / "mine.py").write_text(CHECKS_AT_ITS_TOP)
     done = subprocess.run(

@@ -139,6 +139,7 @@ class ConstantDigest(InOneFile):
         return b"constant"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("factory", [Names, lambda: Sessions(InOneFile())], ids=["sqlite", "sessions"])
 def test_a_correct_state_machine_passes_and_leaves_no_files(factory, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))

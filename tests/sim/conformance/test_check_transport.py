@@ -34,6 +34,7 @@ def grpc_pair():
     return GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0")
 
 
+@pytest.mark.nightly
 def test_inmem_transport_passes():
     check_transport(inmem_pair)
 
@@ -73,7 +74,7 @@ class BrokerTransport(BytesTransport):
         self.topics.pop(self.local_address, None)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_transport_without_connections_passes():
     replies = []
 

@@ -112,6 +112,7 @@ PATHS = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("contract", "kind"), [(c, kind) for c in PATHS for kind in (*PATHS[c], RpcHeader)])
 def test_transport_that_drops_or_swaps_fields_is_rejected(contract, kind, monkeypatch):
     only(monkeypatch, check_transport, contract)

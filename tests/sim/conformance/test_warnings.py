@@ -87,7 +87,7 @@ def test_correct_components(tmp_path):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [[], ["-W", "error"]], ids=["default", "error"])
 def test_summary_has_each_warning_once_at_the_line_of_the_check(tmp_path, options):
     (tmp_path / "test_app.py").write_text(USER_TESTS)

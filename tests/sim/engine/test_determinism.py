@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from pyraft.testing import SimCluster, draw_faults
 from tests.fuzz.service.cluster import ServiceCluster
 
@@ -72,6 +74,7 @@ def test_no_garbage_is_collected_on_a_task_however_the_driver_waits():
     assert seen == [False, False]
 
 
+@pytest.mark.nightly
 def test_runs_under_two_hash_seeds_are_equal():
     outputs = []
     for hash_seed in ("1", "2"):

@@ -31,6 +31,7 @@ def test_tasks_share_one_thread_that_exits_when_the_cluster_closes():
     assert not carrier.is_alive()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("preempt_lines", [0.0, 0.03])
 def test_run_is_identical_without_the_greenlet_package(monkeypatch, preempt_lines):
     scenario = Scenario(seed=1, servers=3, seconds=1.0, preempt_lines=preempt_lines)

@@ -306,7 +306,7 @@ class BothStores(RuleBasedStateMachine):
             self.store_in_model(logs)
 
 
-TestBothStores = BothStores.TestCase
+TestBothStores = pytest.mark.nightly(BothStores.TestCase)
 TestBothStores.settings = settings(max_examples=30, stateful_step_count=30, deadline=None, derandomize=True)
 
 

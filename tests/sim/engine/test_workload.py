@@ -47,6 +47,7 @@ def test_burst_keeps_many_commands_in_flight_and_records_every_response():
         assert all(o.call <= o.returned for o in cluster.history)
 
 
+@pytest.mark.nightly
 def test_burst_ends_when_its_server_crashes():
     with SimCluster(servers=3, seed=6) as cluster:
         leader = cluster.leader()

@@ -46,6 +46,7 @@ def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
         draw_scenario(1, long=2)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("fault", "workload"),
     [
@@ -72,6 +73,7 @@ def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workloa
     assert run_scenario(Scenario.from_json(scenario.to_json())).digest == result.digest
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("servers", [1, 2, 7])
 def test_ambush_works_with_any_number_of_servers(servers):
     for scenario in drawn("ambush", 3, servers=servers, seconds=1.0):
@@ -85,7 +87,7 @@ def test_fault_with_tight_bounds_gets_its_settings_when_it_is_selected(fault):
     assert result.failure is None and len(result.strikes) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_forwarded_command_may_time_out_on_a_member_whose_address_changed_after_the_faults():
     assert run_scenario(draw_scenario(30140)).failure is None
 
@@ -178,7 +180,7 @@ def outlast_rejected_rival(self, rpc, on_rpc=Candidate._on_rpc):
     return None if has_rejected else transition
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "fault", "invariant", "first"),
     [

@@ -137,6 +137,7 @@ def test_healing_one_partition_leaves_the_others_in_place(start):
 # -- processes --
 
 
+@pytest.mark.nightly
 def test_restart_storm_crashes_one_server_repeatedly(start):
     cluster, fault = start(), quiet(RestartStorm)
     cluster.leader()
@@ -149,6 +150,7 @@ def test_restart_storm_crashes_one_server_repeatedly(start):
     cluster.check()
 
 
+@pytest.mark.nightly
 def test_a_slow_restart_boots_on_a_slow_disk(start):
     cluster, fault = start(), quiet(SlowRestart)
     cluster.leader()
@@ -177,6 +179,7 @@ def test_nothing_is_committed_while_all_servers_are_paused(start):
     check_outcome(cluster)
 
 
+@pytest.mark.nightly
 def test_thread_is_paused_after_reading_the_clock(start):
     cluster, fault = start(), quiet(HeldAfterClockRead)
     cluster.leader()
@@ -413,6 +416,7 @@ def test_default_mix_draws_every_fault_except_the_experimental_ones():
     assert drawn == set(KINDS)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("profile", PROFILES)
 def test_cluster_makes_progress_under_each_profile(start, profile):
     cluster = start(*draw_faults(random.Random(5), profile), servers=5, seed=5)

@@ -52,7 +52,7 @@ class CrashOnInspection:
         self.cluster.revive_all()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ADVERSARIES, ids=lambda kind: kind.name)
 def test_fault_survives_a_crash_of_the_server_it_inspects(kind, monkeypatch):
     with SimCluster(3, 1, faults=[kind(every=0.01, lasting=2.0)]) as cluster:

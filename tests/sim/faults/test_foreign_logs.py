@@ -16,6 +16,7 @@ from tests.support.logs import entries
 SHORT_LOG = Config(snapshot_threshold=20, snapshot_interval=0.2, trailing_logs=3)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [OtherClustersDisk, DifferingEntry])
 @pytest.mark.parametrize("config", [Config(), SHORT_LOG], ids=["whole log", "compacted log"])
 def test_server_with_a_foreign_log_is_rejected_and_counted(kind, config):

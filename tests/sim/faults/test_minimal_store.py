@@ -36,6 +36,7 @@ def test_a_share_of_the_seeds_uses_the_store(workload):
     assert 10 <= kinds.count(MinimalStore.name) <= 60
 
 
+@pytest.mark.nightly
 def test_cluster_survives_crashes_before_and_within_the_append(monkeypatch):
     replace_suffix, outcomes = LogStore.replace_suffix, set()
 

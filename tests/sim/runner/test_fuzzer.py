@@ -4,6 +4,8 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from pyraft.testing import SimCluster
 from tests.fuzz.checkers.messages import MessageChecker
 from tests.fuzz.checkers.timing import TimingChecker
@@ -27,6 +29,7 @@ print(json.dumps([cluster.checker.coverage, errors, draw_scenario(1).to_json()])
 """
 
 
+@pytest.mark.nightly
 def test_check_in_a_test_of_the_project_also_tests_pyraft_itself():
     with SimCluster(3, 1) as cluster:
         cluster.check()
@@ -36,6 +39,7 @@ def test_check_in_a_test_of_the_project_also_tests_pyraft_itself():
     assert "leader lost for good" in cluster.checker.coverage
 
 
+@pytest.mark.nightly
 def test_application_gets_long_seeds_of_two_workloads_and_a_shorter_check():
     coverage, (workload, thresholds), scenario = json.loads(run_python(APPLICATION))
 
@@ -45,6 +49,7 @@ def test_application_gets_long_seeds_of_two_workloads_and_a_shorter_check():
     assert scenario == draw_scenario(1, long=1).to_json()
 
 
+@pytest.mark.nightly
 def test_workers_of_the_fuzzer_know_its_workloads():
     arguments = ["run", "--workload", "service", "--long", "0", "--seeds", "0:1", "--jobs", "1"]
 

@@ -203,6 +203,7 @@ class CounterModel:
         return state + int(input), state + int(input)
 
 
+@pytest.mark.nightly
 def test_command_history_can_be_checked_against_a_custom_model():
     with SimCluster(servers=3, seed=5, fsm=Counter) as cluster:
         for _ in range(2):

@@ -32,6 +32,7 @@ def forgotten_votes(monkeypatch):
     monkeypatch.setattr(node, "load_hard_state", lambda store: HardState(load(store).term))
 
 
+@pytest.mark.nightly
 def test_replaying_twice_prints_the_same_output(capsys):
     assert main(["replay", "--seed", "5", "--servers", "3", *SHORT]) == 0
     first = capsys.readouterr().out
@@ -46,6 +47,7 @@ def test_replaying_twice_prints_the_same_output(capsys):
     assert "->" not in first
 
 
+@pytest.mark.nightly
 def test_messages_option_prints_rpcs_and_disk_writes(capsys):
     assert main(["replay", "--seed", "5", "--servers", "3", "--messages", *SHORT]) == 0
 
@@ -66,6 +68,7 @@ def test_until_step_stops_the_replay_and_prints_thread_stacks(capsys):
     assert "in take" in output
 
 
+@pytest.mark.nightly
 def test_replay_of_a_failing_seed_prints_the_violation(capsys):
     assert main(["replay", "--seed", "0", "--servers", "1", *SHORT, *FORGETFUL]) == 1
 
@@ -74,6 +77,7 @@ def test_replay_of_a_failing_seed_prints_the_violation(capsys):
     assert "Violation: linearizability: " in output
 
 
+@pytest.mark.nightly
 def test_shrink_reduces_a_failure_to_a_few_operations(tmp_path, capsys):
     path = tmp_path / "small.json"
     # Three servers would take three times as long.
@@ -94,6 +98,7 @@ def test_shrink_reduces_a_failure_to_a_few_operations(tmp_path, capsys):
     assert main(["replay", str(path)]) == 1
 
 
+@pytest.mark.nightly
 def test_shrink_keeps_only_the_fault_injection_needed_for_the_failure(forgotten_votes):
     original = run_scenario(CRASHES)
 

@@ -47,6 +47,7 @@ def run(*arguments):
     return process.returncode, printed, errors
 
 
+@pytest.mark.nightly
 def test_summary_is_short_and_counts_the_commands_of_a_custom_state_machine():
     code, printed, _ = run("run", "--seeds", "0:1", "--fsm", "examples.find_the_bug.locks:Locks", *SHORT)
 
@@ -54,6 +55,7 @@ def test_summary_is_short_and_counts_the_commands_of_a_custom_state_machine():
     assert re.search(r" [1-9]\d* operations", printed)
 
 
+@pytest.mark.nightly
 def test_passing_seeds_print_a_summary_and_exit_with_code_0():
     code, printed, errors = run(
         "run", "--seeds", "0:4", "--situations", "--check-determinism", 2, *SHORT, "--jobs", 2
@@ -67,6 +69,7 @@ def test_passing_seeds_print_a_summary_and_exit_with_code_0():
     assert re.search(r"leader elected +\d+ +4\n", printed)
 
 
+@pytest.mark.nightly
 def test_violation_is_printed_and_saved_and_exits_with_code_1(tmp_path):
     fsm = f"{FSMS}:ForgetfulFsm"
 
@@ -81,6 +84,7 @@ def test_violation_is_printed_and_saved_and_exits_with_code_1(tmp_path):
     assert "linearizability" in (tmp_path / "kept" / "seed-0.txt").read_text()
 
 
+@pytest.mark.nightly
 def test_resume_continues_where_the_previous_run_stopped(tmp_path):
     state = tmp_path / "state.json"
     first = run("run", "--seeds", "0:3", "--resume", state, *SHORT)
@@ -98,6 +102,7 @@ def test_resume_continues_where_the_previous_run_stopped(tmp_path):
     assert "was written by a run with other options" in errors
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("number", "jobs"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
 def test_forever_run_prints_its_summary_on_a_signal(tmp_path, number, jobs):
     state = tmp_path / "state.json"
@@ -117,6 +122,7 @@ def test_forever_run_prints_its_summary_on_a_signal(tmp_path, number, jobs):
     assert json.loads(state.read_text())["totals"]["seeds"] == done
 
 
+@pytest.mark.nightly
 def test_budget_stops_a_run_once_the_minimum_number_of_seeds_has_started():
     code, printed, _ = run(
         "run", "--seeds", "0:1000", "--budget", "0.001", "--at-least", 3, *SHORT, "--jobs", 2
@@ -126,6 +132,7 @@ def test_budget_stops_a_run_once_the_minimum_number_of_seeds_has_started():
     assert "\n3 seeds in" in f"\n{printed}"  # on a busy machine, progress lines precede the summary
 
 
+@pytest.mark.nightly
 def test_custom_state_machine_receives_its_own_commands():
     code, printed, errors = run("run", "--seeds", "0:1", "--fsm", f"{FSMS}:Adder", *SHORT)
 
@@ -133,6 +140,7 @@ def test_custom_state_machine_receives_its_own_commands():
     assert "1 passed" in printed
 
 
+@pytest.mark.nightly
 def test_hanging_seed_prints_its_stack_and_does_not_stop_other_seeds():
     stuck = [*SHORT, "--fsm", f"{FSMS}:StuckFsm"]
 

@@ -117,6 +117,7 @@ def test_file_without_a_json_object_is_rejected(tmp_path, text):
         load_scenario(path)
 
 
+@pytest.mark.nightly
 def test_omitting_an_injection_or_a_fault_does_not_shift_other_injections():
     faults = (FaultSpec("crash", 1.0, 0.3), FaultSpec("freeze", 1.0, 0.2), FaultSpec("slow disk", 1.0, 0.2))
     scenario = Scenario(seed=5, servers=3, seconds=12.0, clients=(), faults=faults)
@@ -138,6 +139,7 @@ def test_omitting_an_injection_or_a_fault_does_not_shift_other_injections():
         assert before[strike] == pytest.approx(time, abs=0.01)
 
 
+@pytest.mark.nightly
 def test_recorder_does_not_change_the_digest():
     scenario = replace(draw_scenario(1, seconds=1.0, long=1), preempt_lines=0.0)
 
@@ -154,6 +156,7 @@ def busy_threads():
     return len(threads) - len(workers._idle_workers)
 
 
+@pytest.mark.nightly
 def test_failed_run_leaves_no_busy_threads():
     before = busy_threads()
 

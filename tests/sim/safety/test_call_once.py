@@ -475,7 +475,7 @@ def simulate(kind, seed):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 11))]
+    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 11))]
 )
 def test_no_key_runs_twice_within_the_limit_and_members_agree(seed, monkeypatch):
     monkeypatch.setattr(key_table, "MAX_KEYS", MAX_KEYS)
@@ -484,7 +484,9 @@ def test_no_key_runs_twice_within_the_limit_and_members_agree(seed, monkeypatch)
     assert SITUATIONS - simulate(JournalCluster, seed).keys() == set()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 4))]
+)
 def test_no_key_of_a_sqlite_fsm_runs_twice_within_the_limit_and_members_agree(seed, monkeypatch):
     monkeypatch.setattr(keys, "MAX_KEYS", MAX_KEYS)
     monkeypatch.setattr(key_table, "MAX_TOTAL_BYTES", MAX_TOTAL_BYTES)

@@ -20,7 +20,7 @@ BACKUP_INDEX = 500
 BACKUP = {"saved": "backup"}
 PUT = encode_command("x", ("put", "1"))
 
-seeds = pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
+seeds = pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.nightly) for n in (2, 3))])
 
 
 def lose_disks(start, seed, count):

@@ -211,8 +211,20 @@ def covering_cases():
     return cases
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("first", "second", "event"), covering_cases())
+SLOW_CASES = frozenset(sorted(covering_cases())[::5])
+
+
+def test_the_slow_cases_have_every_phase_and_event():
+    assert {name for case in SLOW_CASES for name in case} == {*PHASES, *WITHOUT_MISHAP, *MISHAPS}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "event"),
+    [
+        pytest.param(*case, marks=pytest.mark.slow if case in SLOW_CASES else pytest.mark.nightly)
+        for case in covering_cases()
+    ],
+)
 def test_pair(first, second, event):
     run_case(first, second, event, Settings.draw(f"{first}-{second}-{event}"))
 

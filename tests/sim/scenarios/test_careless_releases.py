@@ -20,12 +20,13 @@ def careless(seed):
     return draw_scenario(seed, workload="releases", long=0)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2 * len(EDITS)))
 def test_every_edit_passes(seed):
     assert run_scenario(careless(seed)).failure is None
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [10, 11], ids=["memory", "sqlite"])
 def test_saved_scenario_is_reproducible(seed):
     first, second = run_scenario(careless(seed)), run_scenario(Scenario.from_json(careless(seed).to_json()))

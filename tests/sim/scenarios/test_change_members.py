@@ -239,6 +239,7 @@ def test_invalid_arguments_raise_immediately(cluster, arguments):
         cluster.leader().raft.change_members(*arguments)
 
 
+@pytest.mark.nightly
 def test_clients_keep_their_guarantees_while_voters_are_replaced_under_faults():
     faults = [ReplaceVoters(0.2, 5.0), f.Crash(2.0, 0.3)]
     with ServiceCluster(3, 1, replace(QUICK, shutdown_on_remove=False), faults) as cluster:

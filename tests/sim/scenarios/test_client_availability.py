@@ -47,6 +47,7 @@ def service(monkeypatch):
         yield service
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("member", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("count", [0, 1, 8], ids=["no session", "one client", "many clients"])
 def test_overload_uses_the_capacity_and_rejects_the_rest(service, count, member):
@@ -112,7 +113,7 @@ def overload_with_very_slow_commands(service):
     return errors[type(None)], len(writes) - errors[type(None)] - errors[NotAppliedError]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_overload_with_very_slow_commands_leaves_few_outcomes_unknown(monkeypatch):
     monkeypatch.setattr("tests.fuzz.service.frontend.Store", SlowStore)
     runs = []
@@ -233,6 +234,7 @@ def retained_items(app):
     return items
 
 
+@pytest.mark.nightly
 def test_client_churn_leaves_nothing_behind(service):
     def visit(client, name):
         with client, client.watch(name) as watch, client.lock(f"{name}-lock"):

@@ -40,6 +40,7 @@ def run(seed, with_session=True, seconds=4.0):
     return workload, names
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [1, 2])
 def test_commands_are_applied_once_in_order_and_retries_get_the_same_response(seed):
     workload, names = run(seed)
@@ -61,6 +62,7 @@ def test_same_faults_duplicate_commands_without_a_session():
     assert len(set(names)) < len(names)
 
 
+@pytest.mark.nightly
 def test_simulated_cluster_accepts_entries_with_extensions():
     def draw_command(rng):
         key = rng.choice("abc")

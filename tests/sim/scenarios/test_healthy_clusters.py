@@ -170,7 +170,9 @@ CONDITIONS = [
 ]
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 8))]
+)
 @pytest.mark.parametrize("condition", CONDITIONS)
 def test_healthy_cluster_is_left_alone(condition, seed):
     with Healthy(seed) as cluster:

@@ -58,6 +58,7 @@ def restart(cluster, *servers):
         cluster.restart(server)
 
 
+@pytest.mark.nightly
 def test_key_expires_on_time_although_leadership_moves_every_second():
     with ServiceCluster(3, 1, QUICK) as cluster:
 
@@ -68,6 +69,7 @@ def test_key_expires_on_time_although_leadership_moves_every_second():
         assert cluster.leader().raft.term > 10
 
 
+@pytest.mark.nightly
 def test_key_expires_on_time_although_the_members_restart_in_turn():
     with ServiceCluster(3, 1, QUICK) as cluster:
         servers = iter([*cluster.servers.values()] * 20)
@@ -93,6 +95,7 @@ def test_key_expires_although_each_leader_is_killed_right_after_its_predecessor_
         assert TTL <= lifetime(cluster, started, kill_leader, 0.15) < TTL + 6
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("size", [1, 3])
 def test_key_expires_although_all_members_keep_restarting_at_once(size):
     with ServiceCluster(size, 1, QUICK) as cluster:
@@ -150,6 +153,7 @@ def test_pause_of_the_leader_counts_against_a_key():
         assert TTL <= lifetime(cluster, started, lambda: None, 1.0) < TTL + 1
 
 
+@pytest.mark.nightly
 def test_restored_backup_gives_a_key_its_full_ttl():
     with ServiceCluster(3, 1, QUICK) as cluster:
         apply(cluster, commands.delete_prefix("raises the cluster version"))

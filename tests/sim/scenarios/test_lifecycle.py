@@ -13,6 +13,7 @@ from pyraft.transport._snapshot_stream import DEAD_SECONDS
 from tests.support.simulated import check_outcome, get, put
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("servers", [1, 2, 3, 5])
 def test_cluster_elects_a_leader_and_applies_commands(start, servers):
     cluster = start(servers=servers, seed=servers)
@@ -116,6 +117,7 @@ def test_stalled_disk_causes_a_failover(start):
     check_outcome(cluster)
 
 
+@pytest.mark.nightly
 def test_clients_see_a_linearizable_store(start):
     cluster = start(servers=3, seed=6)
     for _ in range(4):

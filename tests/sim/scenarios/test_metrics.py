@@ -1,5 +1,7 @@
 """Tests that the counters and histograms in ``METRICS`` change under common faults, deterministically."""
 
+import pytest
+
 from pyraft.config import Config
 from pyraft.metrics import COUNTER, HISTOGRAM, METRICS
 from pyraft.testing import SimCluster
@@ -36,6 +38,7 @@ def run_and_collect_metrics() -> list[dict[str, int | float]]:
         cluster.close()
 
 
+@pytest.mark.nightly
 def test_every_metric_changes_and_is_equal_across_runs():
     counted = run_and_collect_metrics()
 

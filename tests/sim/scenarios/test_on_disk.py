@@ -55,6 +55,7 @@ def wait_for_agreement(cluster, *values):
 # -- a user's state machine in the simulator --
 
 
+@pytest.mark.nightly
 def test_sqlite_state_machine_survives_faults_and_leaves_no_files():
     faults = [Crash(0.3, 0.1), CrashAll(1.0, 0.1)]
     with SimCluster(3, 1, fsm=Ledger, config=CHECKPOINTS, faults=faults) as cluster:
@@ -190,6 +191,7 @@ def test_command_counts_once_and_its_retry_gets_the_first_result(step, side, pow
 # -- installing a snapshot --
 
 
+@pytest.mark.nightly
 @either_crash
 def test_crash_at_each_step_of_an_install_leaves_the_old_state_or_the_new_one(power_loss):
     points, values = set(), set()
@@ -244,6 +246,7 @@ def test_leader_compacts_its_whole_log_once_a_rebuilt_peer_has_caught_up():
 # -- the trial of a backup --
 
 
+@pytest.mark.nightly
 @either_crash
 @pytest.mark.parametrize("servers", [1, 3])
 def test_crash_at_each_step_of_a_backup_trial_leaves_the_old_state_or_the_backup(servers, power_loss):
@@ -316,6 +319,7 @@ def test_leadership_lost_during_a_backup_trial_leaves_the_old_state():
 # -- seeds --
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [1, 9])
 def test_seed_of_the_on_disk_workload(seed):
     result = run_scenario(draw_scenario(seed, seconds=5, workload="on-disk", long=1))

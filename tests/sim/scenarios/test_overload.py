@@ -105,6 +105,7 @@ def check_shedding(futures, capacity, unknown=0):
     assert found[SUCCESS] + found[NotAppliedError] >= len(futures) - unknown
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("fsm", [Slow, SlowBatches])
 @pytest.mark.parametrize("members", [[0], [1], [0, 1, 2], [0, 1, 2, 3, 4]], ids=str)
 def test_capacity_is_used_and_the_cluster_recovers(fsm, members):
@@ -119,6 +120,7 @@ def test_capacity_is_used_and_the_cluster_recovers(fsm, members):
         cluster.check_calls()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("timeout", "cost"), [(0.4, COST), (2, 0.5)])
 def test_timeout_of_only_a_few_commands(timeout, cost):
     with Loaded() as cluster:

@@ -15,6 +15,7 @@ from pyraft.testing.scenario import load_scenario, run_scenario
 SCENARIO_FILES = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("path", SCENARIO_FILES, ids=lambda path: path.stem)
 def test_regression_scenario_passes(path):
     result = run_scenario(load_scenario(path))
@@ -31,6 +32,7 @@ def test_regression_scenario_fails_when_its_bug_is_reintroduced(monkeypatch):
     assert run_scenario(load_scenario(path)).invariant == "I8"
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("unconfirmed_restores")
 @pytest.mark.parametrize(
     "path", [p for p in SCENARIO_FILES if "restore" in p.stem], ids=lambda path: path.stem

@@ -19,6 +19,7 @@ def short(seed, **changes):
     return replace(draw_scenario(seed, servers=3, seconds=8, workload="releases", long=1), **changes)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [0, 1], ids=["memory", "sqlite"])
 def test_rollout_passes_and_is_reproducible(seed):
     first, second = run_scenario(short(seed)), run_scenario(Scenario.from_json(short(seed).to_json()))
@@ -28,6 +29,7 @@ def test_rollout_passes_and_is_reproducible(seed):
     assert first.digest == second.digest
 
 
+@pytest.mark.nightly
 def test_sqlite_state_is_streamed_to_a_server_that_lost_its_disk(monkeypatch):
     add, streams = PeerStreams.add, []
     monkeypatch.setattr(PeerStreams, "add", lambda *args: streams.append(add(*args)) or streams[-1])
@@ -37,6 +39,7 @@ def test_sqlite_state_is_streamed_to_a_server_that_lost_its_disk(monkeypatch):
     assert any(streams)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("seed", "storage"), [(0, application._InMemory), (1, application._InSqlite)])
 @pytest.mark.parametrize("times", [0, 2])
 def test_migration_that_does_not_run_exactly_once_is_detected(monkeypatch, seed, storage, times):
@@ -46,6 +49,7 @@ def test_migration_that_does_not_run_exactly_once_is_detected(monkeypatch, seed,
     assert run_scenario(short(seed, faults=())).invariant in ("outcome", "linearizability")
 
 
+@pytest.mark.nightly
 def test_graceful_stop_leaves_the_gateway_to_its_owner():
     assert run_scenario(short(2, faults=(FaultSpec("stop", 0.5, 0.1),))).failure is None
 
@@ -82,6 +86,7 @@ def test_default_run_adds_the_workload_to_every_fifth_seed(preempt_lines, seeds)
     assert [seed for seed in range(10) if options.scenarios(seed)[-1].workload == "releases"] == seeds
 
 
+@pytest.mark.nightly
 def test_compatible_call_is_not_converted_while_another_call_migrates():
     assert run_scenario(draw_scenario(390, seconds=8, workload="releases", long=1)).failure is None
 

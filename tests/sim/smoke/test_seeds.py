@@ -15,6 +15,7 @@ SMALL = (1, 5, 9, 11)
 CHOSEN = os.environ.get("PYRAFT_SIM_SEEDS")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(*map(int, CHOSEN.split(":"))) if CHOSEN else SMALL)
 def test_seed(seed):
     result = run_scenario(draw_scenario(seed, seconds=8, long=1))
@@ -24,6 +25,7 @@ def test_seed(seed):
     assert result.operations
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(*map(int, CHOSEN.split(":"))) if CHOSEN else (1, 12, 16))
 def test_seed_of_the_service_workload(seed):
     result = run_scenario(draw_scenario(seed, seconds=5, workload="service", long=1))

@@ -136,7 +136,7 @@ def root(tmp_path):
     [((), "close"), ((b"1", b"2"), "close"), ((b"1", b"2"), "cancel")],
     ids=["first snapshot", "replacing an old snapshot", "canceled snapshot"],
 )
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_crash_at_any_step_leaves_only_complete_snapshots(root, tmp_path, monkeypatch, caplog, old, ending):
     store = FileSnapshotStore(root)
     for index, state in enumerate(old):

@@ -94,7 +94,7 @@ def part(transport, **fields):
     return decode_frame(transport.handler(encode_frame([], **{"Offset": 0, "Part": b"x", **fields})))[1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("limit", [256_000, MIB])
 def test_transport_contracts_hold(limit):
     def pair():

@@ -17,7 +17,7 @@ time.time, time.time_ns = lambda: now() - 7200, lambda: now_ns() - 7200 * 10**9
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_status_reports_an_expired_certificate_and_then_clock_skew(tmp_path):
     make_tls(tmp_path, "cluster")
     sign(tmp_path, "n3.pem", days=-1)

@@ -201,6 +201,7 @@ def test_with_a_single_ca_a_client_added_to_the_token_file_is_rejected(tmp_path,
         )
 
 
+@pytest.mark.nightly
 def test_with_a_single_ca_a_revoked_client_stays_rejected_after_a_restart(tmp_path, members):
     reader, others = members.tls("dashboard"), AccessList([("me", "admin", "0" * 64)])
     promoted = AccessList([("dashboard", "admin", "certificate")])
@@ -241,6 +242,7 @@ def test_listed_certificate_is_allowed_if_valid_for_a_member_host(members, name,
     assert (check(["dashboard", name], members.tls("dashboard").certificate) is None) == is_allowed
 
 
+@pytest.mark.nightly
 def test_serve_takes_a_client_ca(tmp_path, members, clients):
     certificate, key = members.issue("n1")
     port, client_port = free_ports(2)

@@ -25,7 +25,7 @@ class Blobs(SqliteFSM):
         return self.reader().execute("SELECT count(*) FROM blobs").fetchone()[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_backup_and_a_restore_stream_the_state(tmp_path):
     [address] = free_addresses(1)
     options = {"address": address, "clients": "127.0.0.1:0", "bootstrap": {"n1": address}}

@@ -56,6 +56,7 @@ def test_retry_gets_the_same_result_and_the_same_exception():
         sim.assert_members_agree()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("code", [ShopV2, CompatibleShopV2])
 def test_state_is_migrated_once_every_member_is_upgraded(code):
     with deployment() as sim:

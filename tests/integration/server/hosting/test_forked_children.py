@@ -9,7 +9,7 @@ import pytest
 from tests.support.ports import free_ports
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.nightly,
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
 ]
 

@@ -243,7 +243,7 @@ def kinds(*classes):
     return pytest.mark.parametrize("kind", classes)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @kinds(Plain, Model, Table, Unmarked)
 @pytest.mark.parametrize("added", [Raft, Server])
 def test_a_move_under_writes_with_a_step_back_and_an_empty_member(hosts, added):

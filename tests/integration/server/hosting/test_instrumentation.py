@@ -39,7 +39,7 @@ main()
 OWN_RPC = "/RaftAdmin/LastIndex"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_instrumented_cluster_works_and_the_application_stays_traced(tmp_path):
     pytest.importorskip("opentelemetry.instrumentation.grpc")
     pytest.importorskip("opentelemetry.instrumentation.sqlite3")

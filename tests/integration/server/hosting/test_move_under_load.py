@@ -16,7 +16,7 @@ from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
 from tests.support.releases import PREVIOUS, code_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 IDS = ["n1", "n2", "n3"]
 
 

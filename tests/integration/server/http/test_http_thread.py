@@ -37,6 +37,7 @@ with Server(sys.argv[1], id="n1", address="127.0.0.1:0", clients="127.0.0.1:0") 
 """
 
 
+@pytest.mark.nightly
 def test_server_responds_if_gevent_has_patched_only_sockets(tmp_path):
     pytest.importorskip("gevent")
     arguments = [sys.executable, "-c", PATCHED_SOCKETS, tmp_path, str(WAIT_TIMEOUT)]

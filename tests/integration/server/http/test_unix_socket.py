@@ -111,7 +111,7 @@ for attempt in (
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_second_worker_is_told_the_cause_and_pointed_to_embed(tmp_path):
     with open_server(tmp_path / "data", "127.0.0.1:0") as server:
         arguments = [str(tmp_path / "data"), server.raft.status().address, server.clients]

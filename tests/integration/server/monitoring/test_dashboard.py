@@ -464,6 +464,7 @@ def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser
     assert "behind" not in browser.text()
 
 
+@pytest.mark.nightly
 def test_browser_escapes_markup_and_shows_member_failures_live(servers, browser):
     leader = leader_of(servers)
     server, third = (one for one in servers if one is not leader)

@@ -338,6 +338,7 @@ def test_a_new_key_and_a_new_value_keep_the_focus_and_the_scroll_position(server
     assert browser.look("document.querySelector('div.open').scrollTop") == 500
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("token", ["correct horse battery staple", "pässwört €"])
 def test_the_form_accepts_every_token_that_the_server_does(tmp_path, browser, token):
     rights = AccessList([("ann", "read", hashlib.sha256(token.encode()).hexdigest())])

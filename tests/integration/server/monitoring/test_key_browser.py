@@ -150,6 +150,7 @@ def test_store_beside_a_custom_state_machine_is_browsable(tmp_path, browser):
         browser.wait_for_texts(VALUES, ["red"])
 
 
+@pytest.mark.nightly
 def test_keys_are_shown_only_while_the_token_grants_the_right(tmp_path, browser, monkeypatch):
     def set_tokens(**rights):
         lines = [

@@ -58,6 +58,7 @@ with Server(sys.argv[1], id="n1", address=sys.argv[2], clients="127.0.0.1:0", bo
 """
 
 
+@pytest.mark.nightly
 def test_member_runs_on_a_python_without_sqlite(tmp_path):
     command = [sys.executable, "-c", WITHOUT_SQLITE, str(tmp_path), f"127.0.0.1:{free_ports(1)[0]}"]
 

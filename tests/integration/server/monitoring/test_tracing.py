@@ -20,6 +20,7 @@ from tests.support.project import PROJECT
 SCOPES = ("pyraft", "shop")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["Server", "App"])
 def test_every_member_adds_spans_to_the_trace(tmp_path, kind):
     pytest.importorskip("opentelemetry.sdk")

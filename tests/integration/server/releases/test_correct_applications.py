@@ -52,19 +52,19 @@ def test_one_member(start, some_without_a_manifest):
     start(1).take_steps(5)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @seeds(1, 4)
 def test_three_members(start, some_without_a_manifest):
     start(3).take_steps(4)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @seeds(2)
 def test_a_process_that_is_killed(start):
     start(1, PROJECT).take_steps(4)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @seeds(3)
 def test_a_cluster_of_the_previous_release(start, seed, monkeypatch):
     operator = start(3 if seed % 4 == 3 else 1, code_of(PREVIOUS))

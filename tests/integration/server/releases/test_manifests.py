@@ -522,6 +522,7 @@ def upgrade_from_snapshot(sim, server, code):
     sim.upgrade(server, code)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("origin", ["current", "compatible", "0.6", "0.6 throughout"])
 def test_type_of_a_migration_may_be_removed_with_it(origin, monkeypatch):
     first, migrating, migrated = with_migration(1 if origin == "compatible" else 2)

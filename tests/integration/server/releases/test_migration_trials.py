@@ -124,6 +124,7 @@ def test_the_old_state_serves_until_the_data_is_corrected(sim, caplog):
     sim.assert_members_agree()
 
 
+@pytest.mark.nightly
 def test_a_correction_takes_effect_once_every_member_has_it(sim):
     sim.call(Texts.add, "x")
     first, second, third = sim.cluster.servers.values()
@@ -141,6 +142,7 @@ def test_a_correction_takes_effect_once_every_member_has_it(sim):
     assert (sim.versions(), sim.problems()) == ([2, 2, 2], "")
 
 
+@pytest.mark.nightly
 def test_a_costly_failure_is_repeated_rarely_and_reported_only_by_the_leader(sim):
     sim.call(Texts.add, "x")
     sim.cluster.run_until(sim.start_trial(1).done)
@@ -193,6 +195,7 @@ def test_constant_direct_entries_are_reported(sim):
     assert len(sim.trials) == 9
 
 
+@pytest.mark.nightly
 def test_a_slower_member_gets_more_time(sim):
     sim.seconds = {followers(sim)[0].id: 4}
 

@@ -29,6 +29,7 @@ def warnings(server):
     return "".join(send_http(server, "GET", "/v1/status").json["warnings"])
 
 
+@pytest.mark.nightly
 @both_kinds
 def test_the_old_release_can_return_until_the_operator_migrates(tmp_path, capsys, old, new):
     with deployed(tmp_path, old, old, old) as (servers, deploy):
@@ -106,6 +107,7 @@ def test_hold_migrations_must_be_a_bool(tmp_path, start):
         start(tmp_path, id="n1", hold_migrations="false")
 
 
+@pytest.mark.nightly
 def test_strict_status_passes_under_load_and_names_a_member_that_is_not_ready(tmp_path, capsys):
     resume, stop = threading.Event(), threading.Event()
 

@@ -99,6 +99,7 @@ def test_oversized_outcomes_do_not_affect_the_rest_of_the_batch():
     assert [kind for kind, _ in unpack(packed)] == [UNKNOWN, OK, UNKNOWN, OK]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(4))
 def test_forwarded_commands_apply_at_most_once_and_reads_are_fresh(seed):
     faults = [f.BadNetwork(0.5, 1.0), f.Crash(1.0, 0.3), f.Partition(1.0, 0.5)]
@@ -119,6 +120,7 @@ def test_forwarded_commands_apply_at_most_once_and_reads_are_fresh(seed):
         assert clients.acknowledged <= total <= clients.acknowledged + clients.unknown
 
 
+@pytest.mark.nightly
 def test_slow_membership_changes_do_not_block_writes():
     """Changes are slow when several servers join at once, or when the new servers are not running yet."""
     with SimCluster(3, 3, fsm=lambda: Sessions(Store()), config=QUICK) as cluster:
@@ -158,6 +160,7 @@ def stale_follower():
         yield cluster, member, gateway, write_without
 
 
+@pytest.mark.nightly
 def test_max_age_counts_the_time_that_the_machine_was_suspended(stale_follower):
     cluster, member, gateway, write_without = stale_follower
     clock = member.raft._runtime.clock

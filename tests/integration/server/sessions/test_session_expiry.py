@@ -158,6 +158,7 @@ def test_keepalive_that_races_with_expiry_reports_the_true_outcome():
             assert alive == (session not in sim.ends)
 
 
+@pytest.mark.nightly
 def test_confirmed_session_does_not_expire_early_under_faults():
     with scenario(seed=1) as sim:
         cluster, rng, ttl = sim.cluster, sim.cluster.scheduler.random("clients"), 0.8

@@ -184,7 +184,7 @@ def test_copy_fails_if_a_closed_database_changes(path, application):
         copy_database(path, None, lambda: os.utime(path, (1, 1)))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_command_imports_while_a_client_keeps_its_lock(tmp_path, path):
     with (
         running(tmp_path, each=lambda id: {"fsm": Orders()}, store=True) as servers,

@@ -63,6 +63,7 @@ def test_a_class_with_several_versions_needs_the_version(tmp_path, form, pragma)
     assert path.read_bytes() == data
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("store", [False, True])
 def test_a_migrated_cluster_imports_version_1_only_if_that_is_stated(tmp_path, path, capsys, store):
     def assert_migrated_again():
@@ -132,6 +133,7 @@ def test_a_recorded_version_is_used_and_cannot_be_contradicted(tmp_path):
             assert send_http(server, "PUT", f"/v1/backup?class_version={invalid}").status == 400
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("store", [False, True])
 def test_a_version_that_a_member_lacks_is_refused(tmp_path, path, capsys, store):
     def assert_refused(version):

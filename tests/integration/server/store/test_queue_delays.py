@@ -22,6 +22,7 @@ def is_ready(sim):
     return sim.gateway().store.queue_size("q").ready
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("disturb", "latest"), [(nothing, 1), (change_the_leader, 1), (restart_all, 2 * DELAY)]
 )

@@ -98,7 +98,7 @@ def check(current, target, down):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_change_between_small_clusters_keeps_its_tolerance_and_can_be_resumed(size):
     # The leader is a. Another voter is up or down, and stays, leaves or moves. Their order does not matter much.
     fates = list(product([False, True], ["stay", "leave", "move"]))

@@ -435,7 +435,7 @@ def scripts(rng, clients=3, count=70):
 
 
 @pytest.mark.parametrize("make", [make_ledger, make_batching_ledger, make_store])
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_sessions_passes_fsm_conformance_check(make):
     # Only a named factory is also checked in subprocesses, which is slow.
     check_fsm(make if make is make_store else lambda: make(), scripts(random.Random(7)))

@@ -373,7 +373,7 @@ def test_shared_references_stay_shared_after_restore():
     assert other.latest == one.latest
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_large_set_survives_snapshot():
     large = {bytes(100 << 20)}  # exceeds msgpack's default buffer limit
     one = Accounts()

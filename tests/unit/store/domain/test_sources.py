@@ -190,7 +190,7 @@ def test_pinned_digest_ignores_only_the_names_of_locals(digests, first, second, 
     assert (before == after) == is_same
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", ["1", "2"])
 def test_digests_ignore_the_hash_seed_and_optimization(tmp_path, digests, seed):
     expected, path = digests(HEADER + SHOP + SYNTAX), tmp_path / "main.py"

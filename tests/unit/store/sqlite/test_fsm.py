@@ -282,7 +282,7 @@ def test_the_digest_depends_on_the_rows_and_not_on_the_commits(opened):
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_snapshot_shows_its_commit_whatever_happens_to_the_wal(opened, seed):
     source, target, rng = opened("source"), opened("target"), random.Random(seed)
     pending = []

@@ -275,7 +275,7 @@ def test_failed_command_is_undone_but_remembered_and_spares_the_keys_of_its_batc
     assert len(tags(state)) == 5
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_kill_at_any_statement_keeps_a_key_exactly_if_its_command_is_kept(opened, limit):
     def work_until(point):
         state, remaining = opened(Rebuilt, str(point)), iter(range(point, -1, -1))

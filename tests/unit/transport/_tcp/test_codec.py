@@ -298,7 +298,7 @@ def test_consecutive_messages_are_read_from_one_stream():
 # ── input that Go accepts ──
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_largest_go_batches_are_accepted():
     """A Go leader sends 64 entries per request regardless of their size."""
     command = bytes(3 << 20)

@@ -193,7 +193,7 @@ def test_most_commands_in_batch_use_fast_path(first, extensions, monkeypatch):
         ([5] * 6, 1 << 20, EXTENSIONS[2]),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fast_and_slow_paths_agree_on_corrupt_input(lengths, first, extensions, monkeypatch):
     """Corrupt each byte of a batch in turn, and also decode the next message on the connection."""
     monkeypatch.setattr(tcp_reader, "_SMALL_REQUEST_BYTES", 0)  # A small request bypasses the fast path.
