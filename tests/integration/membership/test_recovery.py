@@ -344,6 +344,24 @@ def test_corrupt_recovery_snapshot_does_not_bring_back_lost_members(tmp_path, fi
 
 
 @pytest.mark.parametrize("file", ["state.bin", "meta.json"])
+def test_snapshot_with_lost_members_is_not_sent_if_the_recovery_snapshot_becomes_corrupt(
+    tmp_path, file, monkeypatch
+):
+    # The gap after the recovery would replace both snapshots.
+    monkeypatch.setattr("pyraft.core.state.node_state.NodeState.owed_gap_end", lambda state: 0)
+    with recovered_at_an_old_snapshots_position(tmp_path) as cluster:
+        cluster.start("n1")
+        member = cluster.members["n1"]
+        newer, older = member.snapshots.list()
+        assert newer.index == older.index and newer.configuration != older.configuration
+        member.raft._node.snapshotter.request_for_peer = lambda: None
+        corrupt(tmp_path, newer.id, file)
+
+        with pytest.raises(StorageError, match="no snapshot is available"):
+            member.raft._node.snapshotter.open_newest()
+
+
+@pytest.mark.parametrize("file", ["state.bin", "meta.json"])
 def test_corrupt_recovery_can_be_repeated_from_snapshot_at_same_index(tmp_path, file):
     """The older snapshot's members do not matter, because the operator supplies the configuration."""
     with recovered_at_an_old_snapshots_position(tmp_path) as cluster:

@@ -68,6 +68,19 @@ def test_foreign_snapshots_do_not_replace_state(tmp_path, others):
         assert fsm.applied == [*ours, b"behind the snapshot"]
 
 
+def test_the_snapshots_of_a_copy_that_has_gone_its_own_way_do_not_replace_state(tmp_path):
+    """Both have the same cluster ID and the same terms, so only the checksums of their logs differ."""
+    write(tmp_path / "ours", [b"common"])
+    shutil.copytree(tmp_path / "ours", tmp_path / "copy")
+    write(tmp_path / "ours", [b"ours"])
+    write(tmp_path / "copy", [b"theirs"])
+    shutil.rmtree(tmp_path / "ours" / "snapshots")
+    (tmp_path / "copy" / "snapshots").rename(tmp_path / "ours" / "snapshots")
+
+    with pytest.raises(CorruptStoreError, match="their checksums up to entry"):
+        start(tmp_path / "ours", Recorder())
+
+
 def compacted_cluster(root, fsm, value, count):
     """Leave a snapshot after ``count`` commands, and a compacted log with ten more."""
     with histories.member(root, fsm) as raft:

@@ -1165,6 +1165,17 @@ def test_batches_with_gaps_and_arbitrary_first_index_survive_kill(path, tmp_path
     store.close()
 
 
+def test_journal_that_skips_entries_is_corrupt(path, tmp_path, monkeypatch):
+    with closing(LMDBStore(path, sync=False)) as store, monkeypatch.context() as patch:
+        store.store_logs(entries(1, 3))
+        patch.setattr("pyraft.logstore._lmdb.database.LogContent.is_followed_by", lambda *_: True)
+        store.store_logs(entries(5, 6))
+        killed = copy_as_if_killed(path, tmp_path / "killed")
+
+    with pytest.raises(CorruptStoreError, match="continues with entry 5 after entry 3"):
+        LMDBStore(killed)
+
+
 def test_compaction_below_tail_leaves_journal_unchanged(path):
     store = LMDBStore(path, sync=False)
     store.store_logs(entries(1, 20, size=4000))

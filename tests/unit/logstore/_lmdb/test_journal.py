@@ -355,3 +355,15 @@ def test_record_length_beyond_file_is_corruption(path):
         file.write(blocks)
     with pytest.raises(JournalCorruptError, match="record 0 is longer than the file"):
         opened(path)
+
+
+def test_a_block_from_the_journal_of_another_store_is_not_taken_for_a_record(path):
+    journal.create(other := path.with_name("other"), IDENTITY + 1)
+    with closing(opened(other, identity=IDENTITY + 1)) as foreign:
+        append(foreign, b"foreign")
+    with path.open("r+b") as file:
+        file.seek(BLOCK)
+        file.write(other.read_bytes()[BLOCK : 2 * BLOCK])
+
+    with pytest.raises(JournalCorruptError):
+        reopened(path)
