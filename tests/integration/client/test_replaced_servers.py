@@ -37,7 +37,7 @@ def replace(stack, root, old, number, clients):
     return server
 
 
-@pytest.mark.nightly
+@pytest.mark.promise
 def test_lock_watch_and_queue_survive_the_replacement_of_all_servers(tmp_path, monkeypatch):
     """Clients must discover new servers without waiting for the periodic member refresh."""
     monkeypatch.setattr(known, "_DISCOVERY_INTERVAL", 3600.0)

@@ -12,7 +12,7 @@ from pyraft.errors import TransportError
 from pyraft.messages import StandingRequest
 from pyraft.testing.harness.cluster import BaseCluster
 from tests.support.nodes import server as threadless_node
-from tests.support.write_scripts import WriteScript
+from tests.support.write_scripts import WriteScript, appends
 
 
 def list_of(*servers):
@@ -42,7 +42,12 @@ def test_voter_that_has_moved_is_asked_at_its_new_address():
     with WriteScript() as (script, n1, n2, n3):
         script.wipe(n2)
         n2.asks = Configuration.of_voters({n1.id: n1.address, n2.id: n2.address, n3.id: "former:7000"})
+        held = script.intercept("lose request", appends, dst=n2)  # The leader's admission would end the wait.
+        asked = script.intercept("hold request", lambda each: isinstance(each, StandingRequest), n2, n3)
         script.restart(n2)
+        script.until(lambda: asked.held)
+        script.release(asked)
+        script.release(held)
         script.write(n1, b"a")
         script.until(lambda: n2.fsm.commands == [b"a"], 60)
         assert not problems(n2)

@@ -4,8 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft import FSM, NotAppliedError, OutcomeUnknownError, TransferFailedError
+from pyraft import FSM, Divergence, NotAppliedError, OutcomeUnknownError, TransferFailedError
+from pyraft.messages import TimeoutNowRequest
 from tests.support.simulated import QUICK, addresses, roles
+from tests.support.write_scripts import WriteScript, is_leading
 
 CONFIG = replace(QUICK, leader_priority_delay=2, trailing_logs=0)
 
@@ -160,3 +162,20 @@ def test_a_diverged_leader_can_restore_a_backup(cluster):
     make_unfit(cluster, leader, "state")
     leader.raft.restore(meta, reader).result(5)
     cluster.scheduler.unhold("hand-over")
+
+
+def test_a_leader_whose_results_are_outvoted_sends_no_snapshot_although_it_still_serves():
+    """Without a digest, no verification can make the leader refuse calls, so only the report withholds its state."""
+    with WriteScript(trailing_logs=0) as (script, n1, _, n3):
+        script.write(n1, b"a")
+        n1.raft.snapshot().result(5)
+        divergences = n1.raft._node.context.divergences
+        divergences.current = lambda: [Divergence("results", (n1.id,), True, 3, 3)]
+        script.intercept("lose request", lambda request: isinstance(request, TimeoutNowRequest))
+        script.wipe(n3)
+        script.restart(n3)
+        script.run(10)
+        assert is_leading(n1) and n3.fsm.commands == []
+
+        del divergences.current
+        script.until(lambda: n3.fsm.commands == [b"a"], 60)

@@ -55,7 +55,7 @@ def wait_for_agreement(cluster, *values):
 # -- a user's state machine in the simulator --
 
 
-@pytest.mark.nightly
+@pytest.mark.promise
 def test_sqlite_state_machine_survives_faults_and_leaves_no_files():
     faults = [Crash(0.3, 0.1), CrashAll(1.0, 0.1)]
     with SimCluster(3, 1, fsm=Ledger, config=CHECKPOINTS, faults=faults) as cluster:

@@ -160,7 +160,7 @@ def stale_follower():
         yield cluster, member, gateway, write_without
 
 
-@pytest.mark.nightly
+@pytest.mark.promise
 def test_max_age_counts_the_time_that_the_machine_was_suspended(stale_follower):
     cluster, member, gateway, write_without = stale_follower
     clock = member.raft._runtime.clock
