@@ -16,7 +16,7 @@ from tests.support.releases import code_of
 from tests.support.reservations import Service
 
 PROGRAM = Path(__file__).with_name("reservations")
-DATA = Path(__file__).with_name("data") / "reservations.tar.xz"
+DATA = Path(__file__).with_name("data") / "programs" / "reservations.tar.xz"
 
 
 def sell(service, seat):

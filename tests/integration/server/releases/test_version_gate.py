@@ -103,6 +103,7 @@ def test_first_call_through_raft_apply_is_applied_at_the_highest_version(code, i
         assert raise_version(MAX_VERSION) in [log.extensions for log in earlier]
 
 
+@pytest.mark.usefixtures("lower_baseline")
 @pytest.mark.parametrize("obstacle", ["old member", "member down", "leader declines"])
 @pytest.mark.usefixtures("hidden_sessions")
 def test_first_call_through_raft_apply_runs_if_the_version_does_not_rise(obstacle):
