@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from ..._fsm.capabilities import POSITION_KEY, DiskState
+from ..._fsm.versions import VERSION_KEY, lacks_argument
 from ..._util.fs import disk_errors, make_directory
 from ...errors import REJOIN, ConfigError, CorruptStoreError, FSMFailedError, RaftShutdownError
 from ...fsm import UpdateNeededError
@@ -83,6 +84,8 @@ class DiskFsm:
                 "OnDiskFSM.open must return the metadata of the last commit as a mapping, got "
                 f"{type(metadata).__name__}"
             )
+        if VERSION_KEY in metadata:  # A class with the argument ``version`` removes this key.
+            raise code_mismatch(f"the state in {self.directory}", lacks_argument())
         record = metadata.get(POSITION_KEY)
         if record is None:
             return StatePosition()

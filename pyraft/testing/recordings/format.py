@@ -7,7 +7,7 @@ import json
 import os
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, get_type_hints
@@ -39,6 +39,7 @@ class Header(NamedTuple):
         versions: The versions of the code, and whether it has a digest.
         forms: A hash of the final snapshot and digest, as far as the application defines them.
         environment: The versions of Python, SQLite and pyraft, on which ``forms`` may depend.
+        declared_version: The class argument ``version``, or 0. The recording lists the declarations up to it.
     """
 
     state_machine: str
@@ -47,6 +48,14 @@ class Header(NamedTuple):
     versions: str
     forms: str
     environment: str
+    declared_version: int = 0
+
+
+class Declaration(NamedTuple):
+    """A command or parameter that ``dispatch.since`` declares, and the version that has added it."""
+
+    since: int
+    declares: str
 
 
 class Step(NamedTuple):
@@ -83,6 +92,7 @@ class Recording(NamedTuple):
     header: Header
     steps: list[Step]
     packed: bytes
+    declarations: Sequence[Declaration] = ()
 
     def unpack(self) -> Iterator[tuple[Step, Log, bytes]]:
         """Yield each step with its entry and its snapshot, raising ``ValueError`` if ``packed`` is damaged."""
@@ -163,10 +173,11 @@ def _check_size(size: int) -> None:
 
 def write_recording(path: Path, recording: Recording) -> None:
     """Create the file atomically, so that a parallel test never reads a part of it."""
-    header, steps, packed = recording
+    header, steps, packed, declarations = recording
     pieces = [packed[start : start + _DATA_PER_LINE] for start in range(0, len(packed), _DATA_PER_LINE)]
     rows = [
         {"format": _FORMAT, **header._asdict()},
+        *[each._asdict() for each in declarations],
         *[step._asdict() for step in steps],
         *[{"data": b64encode(piece).decode()} for piece in pieces],
     ]
@@ -238,10 +249,14 @@ def _parse(rows: Iterator[dict[str, Any]], path: Path) -> Recording:
         if isinstance(name, str) and name.removeprefix(_FORMAT_PREFIX).isdecimal():
             raise ConfigError(f"{path} has the format {name!r:.40}. Upgrade pyraft to read it")
         raise ValueError("it does not begin with the header of a recording")
-    header, steps, packed, total = _checked(Header, first), list[Step](), bytearray(), 0
+    header, declarations = _checked(Header, {"declared_version": 0} | first), list[Declaration]()
+    steps, packed, total = list[Step](), bytearray(), 0
     for row in rows:
         if isinstance(data := row.get("data"), str):
             packed += b64decode(data, validate=True)
+            continue
+        if "declares" in row:
+            declarations.append(_checked(Declaration, row))
             continue
         steps.append(step := _checked(Step, row))
         size = step.data_bytes + step.extensions_bytes + step.snapshot_bytes
@@ -250,13 +265,13 @@ def _parse(rows: Iterator[dict[str, Any]], path: Path) -> Recording:
             raise ValueError("it has too many steps, or they are too large")
     if not steps:
         raise ValueError("it has no steps")
-    return Recording(header, steps, bytes(packed))
+    return Recording(header, steps, bytes(packed), declarations)
 
 
-_FIELDS = {kind: get_type_hints(kind) for kind in (Header, Step)}
+_FIELDS = {kind: get_type_hints(kind) for kind in (Header, Declaration, Step)}
 
 
-def _checked[Row: (Header, Step)](kind: type[Row], row: dict[str, Any]) -> Row:
+def _checked[Row: (Header, Declaration, Step)](kind: type[Row], row: dict[str, Any]) -> Row:
     """Return the fields of ``kind`` in ``row``. A later release may have added others."""
     for name, expected in _FIELDS[kind].items():
         if type(value := row.get(name)) is not expected or (type(value) is int and not 0 <= value < 1 << 63):
