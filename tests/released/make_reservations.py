@@ -35,8 +35,7 @@ def main(commit):
             service.env["PYTHONPATH"] = str(release)
             service.start("n1")
             requests = {"backup": sell(service, "in-snapshot")}
-            service.snapshot("n1")
-            service.run("pyraft backup backup")
+            service.run("pyraft backup data/n1 backup")  # This also takes a snapshot.
             requests["directory"] = requests["backup"] | sell(service, "in-log")
         (home / "released.json").write_text(json.dumps(requests))
         with tarfile.open(DATA, "w:xz") as tar:

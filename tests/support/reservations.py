@@ -43,7 +43,7 @@ def definitions(*sources):
         for node in body:
             match node:
                 case ast.ClassDef():
-                    yield node.name, [ast.unparse(base) for base in node.bases]
+                    yield node.name, [ast.unparse(each) for each in (*node.bases, *node.keywords)]
                     yield from visit(node.body, f"{node.name}.")
                 case ast.FunctionDef() | ast.AsyncFunctionDef():
                     yield scope + node.name, ast.unparse(node)
@@ -57,6 +57,17 @@ def definitions(*sources):
                     yield ast.unparse(node), ""
 
     return dict(visit(ast.parse("\n".join(sources)).body, ""))
+
+
+def write_bridge(folder):
+    """Write the state machine with which the manual moves the previous release's service to ``dispatch``."""
+    (shown,) = (code for code in blocks("../how-to/change-an-fsm", "python") if "old_seats" in code)
+    imports, _, methods = shown.partition("class Seats(VersionedFSM, version=2):\n")
+    code = (EXAMPLE / "seats.py").read_text().partition("    def apply(")[0]
+    code = code.replace("since(1)", "since(2)").replace("version=1", "version=2")
+    code = code.replace("        self.retries =", "        self.version = 1\n        self.retries =")
+    shutil.copy(PROJECT / "tests/released/reservations/seats.py", folder / "old_seats.py")
+    (folder / "seats.py").write_text(imports + code + methods)
 
 
 def snapshot_of(fsm):
@@ -99,6 +110,7 @@ class Service:
         self.env["LISTEN"] = "127.0.0.1"
         self.host, self.tls = "localhost", ssl.create_default_context(cafile=self.home / "ca.pem")
         self.headers = {"Authorization": f"Bearer {self.env['SHOP_TOKEN']}"}
+        return self
 
     def localize(self, script):
         script = re.sub(r"n\d\.example", "localhost", script)
@@ -139,11 +151,6 @@ class Service:
         for name in names:
             self.stop(name)
             self.start(name)
-
-    def allow_plain_text(self):
-        """Apply the upgrade step that an old example needs, because it has tokens but no secret."""
-        file = self.home / "service.py"
-        file.write_text(file.read_text().replace("bootstrap=members)", "bootstrap=members, tls=False)"))
 
     def connect(self, name):
         if self.tls:
@@ -204,13 +211,13 @@ def clients(service):
 
         response = eventually(attempt, path, pause=0.02)
         assert (response[0], eventually(attempt, path, pause=0.02)) == (200, response)
+        return response[1]
 
     def run(owner):
         members = cycle(NAMES)
         for number in count():
             send(members, f"/seats/{owner}{number}/hold?owner={owner}&seconds=600")
-            send(members, f"/seats/{owner}{number}/buy?owner={owner}")
-            sold[f"{owner}{number}"] = {"state": "sold", "owner": owner}
+            sold[f"{owner}{number}"] = send(members, f"/seats/{owner}{number}/buy?owner={owner}")
             if stopping.wait(0.3):
                 return
 

@@ -13,7 +13,7 @@ from tests.support.simulated import check_outcome
 
 SMALL_LOGS = Config(snapshot_threshold=10, snapshot_interval=0.5, trailing_logs=2)
 REUSED, REFUSED = {"error": "another request used this key"}, {"error": "not enough credit"}
-_, CACHE, STREAMED, TABLE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
+_, CACHE, TABLE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
 
 
 def define(*sources):
@@ -24,14 +24,14 @@ def define(*sources):
 
 def ledger(name, table=TABLE):
     """Return a class of the page, and a function that encodes its command."""
-    kind = define(CACHE.partition("\nwith ")[0], STREAMED.partition("\ncheck_fsm")[0], table)[name]
+    kind = define(CACHE.partition("\nwith ")[0], table)[name]
     if name == "SqlLedger":
         return kind, lambda *arguments: encode_call(kind.add, *arguments)
     return kind, lambda *arguments: json.dumps(arguments).encode()
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("name", ["Ledger", "LargeLedger", "SqlLedger"])
+@pytest.mark.parametrize("name", ["Ledger", "SqlLedger"])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_retried_requests_take_effect_once_across_crashes(name, seed):
     (kind, encode), rng = ledger(name), Random(seed)

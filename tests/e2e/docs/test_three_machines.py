@@ -7,15 +7,20 @@ import shlex
 import shutil
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count, cycle
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.faults.network import HOSTS, inside
+from tests.released.make_reservations import PROGRAM
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.machines import with_machines
 from tests.support.project import PROJECT
-from tests.support.reservations import EXAMPLE, NAMES, blocks
+from tests.support.releases import PREVIOUS, code_of
+from tests.support.reservations import EXAMPLE, NAMES, blocks, write_bridge
 
 PAGE = (PROJECT / "docs/tutorial/1-replicated-counter.md").read_text(encoding="utf-8")
 
@@ -95,67 +100,137 @@ def test_the_cluster_is_founded_grown_and_replaced(tmp_path):
     with_machines(follow, tmp_path)
 
 
-def follow_the_service(home):
-    """Run the commands of the last two tutorials, with a working directory on each machine."""
-    create, start, init, request, status, back_up, *_ = blocks("run-it-in-production", "sh")
-    check, verify, switch = blocks("release-a-change", "sh")
-    home, machines, members = Path(home), dict(zip(NAMES, HOSTS, strict=True)), {}
-    variables = os.environ | {"PYTHONPATH": str(PROJECT), "PYTHONDONTWRITEBYTECODE": "1", "no_proxy": "*"}
-    variables["PATH"] = f"{os.path.dirname(sys.executable)}:{variables['PATH']}"
+CREATE, START, INIT, REQUEST, STATUS, BACK_UP, *_ = blocks("run-it-in-production", "sh")
+CHECK, VERIFY, MIGRATE = blocks("release-a-change", "sh")
 
-    def spawn(name, script, **options):
-        script = re.sub(r"(n\d)\.example", lambda host: HOSTS[machines[host[1]]], script)
+
+class Machines:
+    """The commands of the last two tutorials, with a working directory on each machine."""
+
+    def __init__(self, home, example, pyraft=PROJECT, create=CREATE, **variables):
+        self.home, self.machines, self.members = Path(home), dict(zip(NAMES, HOSTS, strict=True)), {}
+        self.variables = os.environ | {"PYTHONDONTWRITEBYTECODE": "1", "no_proxy": "*"} | variables
+        self.variables["PATH"] = f"{os.path.dirname(sys.executable)}:{self.variables['PATH']}"
+        self.pyrafts = dict.fromkeys(NAMES, pyraft)
+        shutil.copytree(example, self.home / "n1")
+        tokens = self.run("n1", create + 'echo "$OPERATOR_TOKEN" "$SHOP_TOKEN"').split()
+        self.variables |= zip(["OPERATOR_TOKEN", "SHOP_TOKEN"], tokens, strict=True)
+        for name in NAMES[1:]:
+            shutil.copytree(self.home / "n1", self.home / name)
+        for name in NAMES:
+            self.launch(name)
+        sockets = [self.home / name / f"data/{name}/member.sock" for name in NAMES]
+        eventually(lambda: all(map(Path.exists, sockets)), pause=0.1)
+        assert self.run("n1", INIT) is not None
+
+    def spawn(self, name, script, **options):
+        script = re.sub(r"(n\d)\.example", lambda host: HOSTS[self.machines[host[1]]], script)
         script = f'pyraft() {{ python -m pyraft "$@"; }}\n{script}'
-        command = [*inside(machines[name]), "sh", "-ec", script]
-        return subprocess.Popen(command, cwd=home / name, env=variables, text=True, **options)
+        command = [*inside(self.machines[name]), "sh", "-ec", script]
+        variables = self.variables | {"PYTHONPATH": str(self.pyrafts[name])}
+        return subprocess.Popen(command, cwd=self.home / name, env=variables, text=True, **options)
 
-    def run(name, script):
+    def run(self, name, script):
         """Return the output if the script succeeds."""
-        process = spawn(name, script, stdout=subprocess.PIPE)
+        process = self.spawn(name, script, stdout=subprocess.PIPE)
         output = process.communicate(timeout=2 * WAIT_TIMEOUT)[0]
         return None if process.returncode else output
 
-    def launch(name):
-        script = start.replace("n1 8001", f"{name} 800{name[1]}")
-        members[name] = spawn(name, script.replace("python", "exec python"))
+    def launch(self, name):
+        script = START.replace("n1 8001", f"{name} 800{name[1]}")
+        self.members[name] = self.spawn(name, script.replace("python", "exec python"))
 
-    def stop(name):
-        members[name].terminate()
-        assert members[name].wait(WAIT_TIMEOUT) == 0
+    def stop(self, name):
+        self.members[name].terminate()
+        assert self.members[name].wait(WAIT_TIMEOUT) == 0
 
-    def post(path, key):
-        options = f"curl -s -X POST -H 'Idempotency-Key: {key}'"
-        command = request.replace("curl", options).replace("/seats/a1", f"'/seats/{path}'")
-        return json.loads(eventually(lambda: run("n2", command), path, pause=0.2))
+    def post(self, path, key, names=("n1",)):
+        """Repeat a request on these members in turn, until it succeeds."""
+        command = REQUEST.replace("curl", f"curl -s -X POST -H 'Idempotency-Key: {key}'")
+        command = command.replace("/seats/a1", f"'/seats/{path}'")
+        commands = cycle(command.replace("n1.example:8001", f"{name}.example:800{name[1]}") for name in names)
+        return json.loads(eventually(lambda: self.run("n2", next(commands)), path, pause=0.2))
 
-    shutil.copytree(EXAMPLE, home / "n1")
-    tokens = run("n1", create + 'echo "$OPERATOR_TOKEN" "$SHOP_TOKEN"').split()
-    variables |= zip(["OPERATOR_TOKEN", "SHOP_TOKEN"], tokens, strict=True)
-    for name in NAMES[1:]:
-        shutil.copytree(home / "n1", home / name)
-    for name in NAMES:
-        launch(name)
-    eventually(lambda: all((home / name / f"data/{name}/member.sock").exists() for name in NAMES), pause=0.1)
-    assert run("n1", init) is not None
+    def roll(self, install):
+        """Restart each member after a call of ``install`` with its name, and verify it."""
+        for name in "n2", "n1", "n3":
+            self.stop(name)
+            install(name)
+            self.launch(name)
+            eventually(
+                lambda name=name: self.run(name, VERIFY.replace("n2", name)), f"{name} agrees", pause=0.2
+            )
+
+
+def follow_the_service(home):
+    machines = Machines(home, EXAMPLE)
+    run, post = machines.run, machines.post
     post("a1/hold?owner=ann", "k1")
     sold = post("a1/buy?owner=ann", "k2")
-    eventually(lambda: run("n1", status), "the cluster is healthy", pause=0.2)
-    assert "3 of 3" in run("n1", f"export PYRAFT_SERVERS=data/n1\n{back_up}")
+    eventually(lambda: run("n1", STATUS), "the cluster is healthy", pause=0.2)
+    assert "3 of 3" in run("n1", f"export PYRAFT_SERVERS=data/n1\n{BACK_UP}")
 
-    stop("n3")
-    shutil.rmtree(home / "n3/data")
-    launch("n3")
-    eventually(lambda: run("n3", status.replace("n1", "n3")), "the disk is replaced", pause=0.2)
+    machines.stop("n3")
+    shutil.rmtree(machines.home / "n3/data")
+    machines.launch("n3")
+    eventually(lambda: run("n3", STATUS.replace("n1", "n3")), "the disk is replaced", pause=0.2)
 
-    for name in "n2", "n1", "n3":
-        stop(name)
-        shutil.copytree(EXAMPLE / "release2", home / name, dirs_exist_ok=True)
-        if name == "n2":
-            assert run(name, check.replace("100", "2"))
-        launch(name)
-        eventually(lambda name=name: run(name, verify.replace("n2", name)), f"{name} agrees", pause=0.2)
-    assert json.loads(run("n1", switch)) == {"active": 2}
-    assert [post("a1/buy?owner=ann", "k2"), post("a1/refund?owner=ann", "k3")] == [sold, {"refund": 1}]
+    def install(name):
+        shutil.copytree(EXAMPLE / "release2", machines.home / name, dirs_exist_ok=True)
+        assert name != "n2" or run(name, CHECK.replace("100", "2"))
+
+    machines.roll(install)
+    assert run("n1", MIGRATE)
+    assert post("a1/buy?owner=ann", "k2") == sold
+    assert post("a1/refund?owner=ann", "k3")["refund"] > sold["ticket"]
+
+
+def move_the_copied_service(home, previous):
+    """Upgrade pyraft under the previous release's service, and then take the manual's two releases."""
+    create = CREATE.replace("shop write", "shop")
+    machines = Machines(home, PROGRAM, previous, create, SECRET_FILE="secret", CALLERS="callers")
+    responses, stopping = {}, threading.Event()
+
+    def write():
+        for number in count():
+            for path in f"s{number}/hold?owner=ann&seconds=3600", f"s{number}/buy?owner=ann":
+                responses[path] = machines.post(path, path, NAMES)
+            if stopping.wait(1):
+                return
+
+    def install_routes(name):
+        for file in "routes.py", "service.py":
+            shutil.copy(EXAMPLE / file, machines.home / name)
+        callers = machines.home / name / "callers"
+        callers.write_text(callers.read_text().replace("shop", "shop write"))
+
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        try:
+            machines.roll(lambda name: machines.pyrafts.update({name: PROJECT}))
+            machines.roll(lambda name: write_bridge(machines.home / name))
+            assert machines.run("n1", MIGRATE) == "migrated the state from class version 1 to 2\n"
+            assert machines.run("n1", "pyraft backup data/n1 backup")  # n1 then restarts from ``Records``.
+            machines.roll(install_routes)
+            eventually(
+                lambda: "ticket" in [*responses.values()][-1], "the new routes have sold a seat", pause=0.1
+            )
+        finally:
+            stopping.set()
+    writer.result()
+
+    # A forgotten key would run again and be refused. A lost sale would leave its seat to another customer.
+    assert {path: machines.post(path, path, NAMES) for path in responses} == responses
+    for path in filter(lambda path: "buy" in path, responses):
+        seat = machines.run("n2", REQUEST.replace("curl", "curl -s").replace("a1", path.partition("/")[0]))
+        assert json.loads(seat) == responses[path]
+    assert "ticket" not in responses["s0/buy?owner=ann"]
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not (shutil.which("openssl") and shutil.which("curl")), reason="needs openssl and curl")
+def test_a_copied_service_is_upgraded_and_moved_to_dispatch_under_writes(tmp_path):
+    with_machines(move_the_copied_service, tmp_path, code_of(PREVIOUS))
 
 
 @pytest.mark.nightly

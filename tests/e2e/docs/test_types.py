@@ -13,10 +13,9 @@ from tests.support.web_page import FILES
 
 # Fragments use names from the surrounding text, and may import packages that are not installed.
 PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'
-# The lines that leave a load balancer belong in a coroutine.
-IN_COROUTINE = '# mypy: disable-error-code="top-level-await"\n'
-# `make types` checks examples/workers, whose modules have the same names as those of other examples.
-EXAMPLES = sorted({*PROJECT.glob("examples/**/*.py")} - {*PROJECT.glob("examples/workers/**/*.py")})
+# `make types` checks these two, whose modules have the same names as those of other examples.
+CHECKED = {*PROJECT.glob("examples/workers/**/*.py"), *PROJECT.glob("examples/shards/*.py")}
+EXAMPLES = sorted({*PROJECT.glob("examples/**/*.py")} - CHECKED)
 
 
 def check(*files):
@@ -47,8 +46,7 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         files[-1].write_text(program)
     for block in (block for block in FRAGMENTS if "add-a-class-to-a-web-site" not in block.place):
         files.append(tmp_path / f"{module_name(block.place)}.py")
-        allowance = IN_COROUTINE if block.place.startswith("docs/operations/deploy.md") else ""
-        files[-1].write_text(PARTIAL + allowance + block.code)
+        files[-1].write_text(PARTIAL + block.code)
 
     files += EXAMPLES
     # The second release of the tutorial reuses the names of its modules.

@@ -44,7 +44,8 @@ def test_pages_show_the_tests_of_the_examples():
     added = before_edit + after_edit
 
     assert (SEATS / "test_commands.py").read_text().endswith(first)
-    assert (SECOND / "test_commands.py").read_text().endswith(first.replace("\n]\n", f"\n]\n{added}"))
+    second = first.replace("\n]\n", f"\n]\n{added}").replace("check_release\n", "check_release, migration\n")
+    assert (SECOND / "test_commands.py").read_text().endswith(second)
     assert (SHOP / "test_commands.py").read_text().endswith(shop_tests()[1])
 
 
@@ -70,7 +71,7 @@ def test_tutorial_records_the_new_limit_with_the_first_release(tmp_path):
     write_seats_before_the_edit(tmp_path)
     (tmp_path / "recordings").mkdir()
     for recording in (SECOND / "recordings").iterdir():
-        if b"enable" not in recording.read_bytes().partition(b'{"data"')[0]:
+        if b"refund" not in recording.read_bytes().partition(b'{"data"')[0]:
             shutil.copy(recording, tmp_path / "recordings")
 
     assert run_test(tmp_path, ci="true") == ""
@@ -194,7 +195,9 @@ def test_late_recording_fails_and_changes_nothing_without_the_commit_or_with_new
 FORGOTTEN_GATES = {
     "refusal": (' if self.version >= 2 else "the seat is taken"', ""),
     "limit": ("if self.version >= 2:", "if True:"),
-    "snapshot": (" if self.version >= 2 else HEADER", ""),
+    "command": ("since(2)", "since(1)"),
+    "parameter": (", note=2", ""),
+    "attribute": ("Any]] = {}\n\n", "Any]] = {0: frozendict()}\n\n"),
 }
 
 
@@ -213,11 +216,11 @@ def test_first_recording_finds_a_forgotten_gate(tmp_path, gate):
         (SEATS, "seats.py", 'record["until"] <= now', 'record["until"] < now'),
         (SEATS, "seats.py", 'each["until"] <= now', 'each["until"] < now'),
         (SECOND, "seats.py", "600", "601"),
-        (SECOND, "seats.py", '"refunds": self.refunds}', '"refunds": self.refunds, "third": 0}'),
+        (SECOND, "seats.py", "note: str | None = None", "note: str | None = ''"),
         (SHOP, "release1.py", "2.50", "2.75"),
         (SHOP, "release1.py", "units < 1", "units < 0"),
     ],
-    ids=["purchase", "expiry", "longest hold", "third snapshot", "price", "fewest units"],
+    ids=["purchase", "expiry", "longest hold", "default", "price", "fewest units"],
 )
 def test_recordings_find_an_edited_rule(tmp_path, folder, name, old, new):
     project = copy(folder, tmp_path)

@@ -7,7 +7,8 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from pyraft import Raft
+from pyraft import Log, Raft, dispatch
+from pyraft.transport import Tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses
 from tests.support.project import PROJECT
@@ -23,7 +24,8 @@ STATE = runpy.run_path(str(EXAMPLE / "seats.py"))
 def bulk_writer(service):
     """Yield a non-voter in this process. It forwards commands for a fraction of the CPU time of HTTP requests."""
     [address], fsm = free_addresses(1), STATE["Seats"]()
-    with Raft.open(service.home / "bulk", id="bulk", address=address, fsm=fsm, joining=True) as raft:
+    tls = Tls.from_secret((service.home / "secret").read_text())
+    with Raft.open(service.home / "bulk", id="bulk", address=address, fsm=fsm, joining=True, tls=tls) as raft:
         service.run(f"pyraft members add bulk {address} --no-vote --timeout 60")
         yield raft
         service.run("pyraft members remove bulk --timeout 60")
@@ -31,7 +33,7 @@ def bulk_writer(service):
 
 def write(raft, count):
     """Append at least ``count`` entries, even if an election fails some of the commands."""
-    command, end = STATE["encode"](None, 1e10, "hold", "b0", "bob", 60), raft.last_index + count
+    command, end = dispatch.encode(None, STATE["Seats"].hold, "b0", "bob", 3600), raft.last_index + count
     while raft.applied_index < end:
         for future in [raft.apply(command, WAIT_TIMEOUT, forward=True) for _ in range(400)]:
             future.exception()
@@ -40,7 +42,7 @@ def write(raft, count):
 @pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="the runbook reads /proc")
 def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path):
-    with closing(Service(tmp_path / "service")) as service:
+    with closing(Service(tmp_path / "service").secure()) as service:
         service.start(*NAMES)
         earlier = service.send("n1", "/seats/a0/hold?owner=ann&seconds=3600", "k0")
         service.run("./back-up")
@@ -72,11 +74,11 @@ def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path)
 def test_the_correcting_command_changes_only_what_is_still_wrong():
     exec(CORRECT, names := dict(STATE))
     correct, fsm = names["correct"], STATE["Seats"]()
-    free, (_, held), (_, sold) = fsm.get("a1"), fsm.hold(0, "a1", "ann", 60), fsm.buy(1, "a1", "ann")
+    free, (_, held), (_, sold) = fsm.get("a1"), fsm.hold(Log(), "a1", "ann", 60), fsm.buy(Log(), "a1", "ann")
 
-    assert [correct(fsm, 2, "a1", sold, right)[0] for right in (held, free)] == [200, 409]
+    assert [correct(fsm, Log(), "a1", sold, right)[0] for right in (held, free)] == [200, 409]
     assert fsm.seats == {"a1": held}
-    assert correct(fsm, 3, "a1", held, free)[0] == 200
+    assert correct(fsm, Log(), "a1", held, free)[0] == 200
     assert fsm.seats == {}
 
 

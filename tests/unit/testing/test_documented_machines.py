@@ -7,7 +7,7 @@ import warnings
 
 import pytest
 
-from pyraft import FSM
+from pyraft import FSM, dispatch
 from pyraft.testing import check_fsm
 from tests.support.doc_pages import PROGRAMS
 from tests.support.project import PROJECT
@@ -18,7 +18,7 @@ SOURCES = {block.place: program for block, program in PROGRAMS} | {
     for path in sorted((PROJECT / "examples").rglob("*.py"))
 }
 PLAIN = {
-    place: code for place, code in SOURCES.items() if re.search(r"(?m)^class \w+\((Versioned)?FSM\)", code)
+    place: code for place, code in SOURCES.items() if re.search(r"(?m)^class \w+\((Versioned)?FSM[,)]", code)
 }
 
 
@@ -28,9 +28,17 @@ def as_json(*commands):
 
 def commands_for(name, module):
     if name == "Seats":
-        calls = [("k1", 0, "hold", "a1", "ann", 60), ("k2", 1, "hold", "a2", "bob", 1)]
-        calls += [("k3", 2, "buy", "a1", "ann"), (None, 9, "expire")]
-        return [module["encode"](*call) for call in calls]
+        seats = module["Seats"]
+        calls = [("k1", seats.hold, "a1", "ann", 60), ("k2", seats.hold, "a2", "bob", 1)]
+        return [
+            dispatch.encode(*call) for call in [*calls, ("k3", seats.buy, "a1", "ann"), (None, seats.expire)]
+        ]
+    if name == "Fleet":
+        fleet = module["Fleet"]
+        return [
+            *(dispatch.encode(None, fleet.join, name, 9) for name in "ba"),
+            dispatch.encode(None, fleet.expire, "b"),
+        ]
     if name == "Locks":
         acquire, release = module["acquire"], module["release"]
         return [acquire("gate", "bob", lease=60), acquire("door", "ann", lease=1), release("gate", "bob")]
@@ -40,7 +48,7 @@ def commands_for(name, module):
         "Guestbook": [b"bob", b"ann"],
         "KeyValueStore": as_json(["b", "1"], ["a", "2"], ["b", "3"]),
         "Ledger": as_json(["bob", "k1", 5], ["ann", "k1", 1], ["bob", "k1", 5]),
-    }[name.removeprefix("Large")]
+    }[name]
 
 
 def definitions_of(code):
