@@ -1,31 +1,20 @@
 """The state machine with the reads that workers need. The member imports it, so it uses no web framework."""
 
-from inspect import signature
+from typing import Any
 
-from seats import COMMANDS, Record, Seats
+from seats import Seats
 
 from pyraft import query
 
 
 class ReadableSeats(Seats):
     @query
-    def lookup(self, seat: str) -> Record:
+    def lookup(self, seat: str) -> dict[str, Any]:
         return self.get(seat)
 
     @query
     def has_overdue(self, now: float) -> bool:
         return bool(self.overdue(now))
-
-    @query
-    def knows(self, name: str, count: int) -> bool:
-        """Return whether this member's code has the command, with that many arguments after the time."""
-        if name not in COMMANDS:
-            return False
-        try:
-            signature(getattr(self, name)).bind("now", *range(count))
-        except TypeError:
-            return False
-        return True
 
     @query
     def active_version(self) -> int:

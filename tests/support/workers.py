@@ -15,15 +15,15 @@ from xmlrpc.client import ServerProxy
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import kill_all
 from tests.support.project import PROJECT
-from tests.support.reservations import NAMES, Service, blocks
+from tests.support.reservations import EXAMPLE, NAMES, Service, blocks
 from tests.support.serve_processes import run_cli
 
 PAGE, WORKERS = "../../examples/workers/README", PROJECT / "examples" / "workers"
 COPY, DEVELOP, REQUEST, TEST, *_PRODUCTION = blocks(PAGE, "sh")
-SET_UP, START, STATUS, CHECK, DEPLOY, SWITCH, BY_HAND, LINK, MOVE = _PRODUCTION
+SET_UP, START, STATUS, CHECK, DEPLOY, MIGRATE, BY_HAND, LINK, MOVE = _PRODUCTION
 
 UNHEALTHY = "`pyraft status --strict` must succeed first"
-OVERDUE_HOLD = json.dumps([None, 0, "v2/hold", ["late", "ann", 1]]).encode()
+OVERDUE_HOLD = b'{"call":"hold","with":{"seat":"late","owner":"ann","seconds":0},"key":null,"since":1}'
 DIGEST = sha256(b"secret").hexdigest()
 SUPERVISORD = """
 [supervisord]
@@ -60,6 +60,12 @@ def copy_project(home):
     append(project / "flask_app.py", 'app.get("/login")(lambda: {})\n')
     append(project / "django_app/views.py", 'urlpatterns.append(path("login", lambda _: respond(200, {})))\n')
     return project
+
+
+def install_second_release(project):
+    for name in "seats.py", "test_commands.py":
+        shutil.copy(EXAMPLE / "release2" / name, project)
+    shutil.copytree(EXAMPLE / "release2/recordings", project / "recordings", dirs_exist_ok=True)
 
 
 def edit(file, old, new):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import wraps
+from typing import Any
 
 from cluster import RequestError, ask, authenticate, bounded, explain, retry_key, submit
 from django.contrib.auth.decorators import login_not_required
@@ -10,12 +11,12 @@ from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_POST, require_safe
 from queries import ReadableSeats
-from seats import Record, Seats
+from seats import Seats
 
 from pyraft import RaftError
 
 
-def respond(status: int, body: Record | None) -> HttpResponse:
+def respond(status: int, body: dict[str, Any] | None) -> HttpResponse:
     headers = {"WWW-Authenticate": "Bearer"} if status == 401 else {}
     return JsonResponse(body, status=status, headers=headers, safe=False)
 

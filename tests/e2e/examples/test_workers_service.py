@@ -14,20 +14,21 @@ import pytest
 
 from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.reservations import EXAMPLE, NAMES, clients
+from tests.support.reservations import NAMES, clients
 from tests.support.workers import (
     BY_HAND,
     CHECK,
     DEPLOY,
     LINK,
+    MIGRATE,
     MOVE,
     OVERDUE_HOLD,
     STATUS,
-    SWITCH,
     UNHEALTHY,
     Machines,
     append,
     edit,
+    install_second_release,
 )
 
 pytestmark = [
@@ -53,8 +54,12 @@ urlpatterns.append(path("seats/<seat>/refund", refund))
 }
 FAULTY_READ = """
     @query
-    def lookup(self, seat: str) -> Record:
+    def lookup(self, seat: str) -> dict[str, Any]:
         return self.seats.setdefault(seat, {"state": "free"}) if seat == "stray" else self.get(seat)
+"""
+OTHER_FORMAT = """
+    def restore(self, source):
+        raise ValueError("unknown snapshot format")
 """
 EMBEDDING_HOOK = """
 def post_worker_init(worker):
@@ -86,7 +91,7 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
 
     with closing(Machines(tmp_path / "service")) as service:
         for name in NAMES:
-            shutil.copy(EXAMPLE / "release2/seats.py", second := service.add_release(name, "2"))
+            install_second_release(second := service.add_release(name, "2"))
             for file, code in (REFUND_ROUTES | {"queries.py": FAULTY_READ}).items():
                 append(second / file, code)
             service.supervise(name)
@@ -98,7 +103,7 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
         eventually(lambda: service.send("n3", "/seats/late") == FREE, "a member ends the hold", pause=0.1)
 
         edit(service.add_release("n3", "careless") / "seats.py", "the seat is taken", "choose another seat")
-        edit(service.add_release("n3", "unreadable") / "seats.py", "seats 2", "seats 3")
+        append(service.add_release("n3", "unreadable") / "queries.py", OTHER_FORMAT)
         assert service.run_when_healthy("n3", CHECK, "careless")[0] == 1  # It compares too few commands.
         assert {service.send("n3", HOLD, f"refused {number}")[0] for number in range(110)} == {409}
         assert [service.run_when_healthy("n3", CHECK, release)[0] for release in ("careless", "2")] == [5, 0]
@@ -116,19 +121,21 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
             refusal = 503, {"error": "not enabled yet"}
             eventually(lambda: service.send_once("n2", REFUND, "refund") == refusal, "n2 refuses", pause=0.1)
             deploy("n1")
-            assert "the common version is 1" in service.run_when_healthy("n1", SWITCH)[1]
+            code, output = service.shell("n1", MIGRATE)
+            assert code and "n2" in output and "n3" in output
             service.control("n3", "stopProcess")
             service.check_only_the_feature_is_down("n3")
             service.check_refused("n2", "2", UNHEALTHY, service.shell)
-            assert UNHEALTHY in service.shell("n1", SWITCH)[1]
             service.control("n3", "startProcess")
             deploy("n2")
             deploy("n3")
             service.deploy_web("n1")
             service.deploy_web("n3")
-            assert service.run_when_healthy("n1", SWITCH) == (0, "[200, {'active': 2}]\n")
+            assert [service.send_once(name, REFUND, "refund") for name in NAMES] == [refusal] * 3
+            assert service.shell("n1", MIGRATE) == (0, "migrated the state from class version 1 to 2\n")
 
-        assert [service.send(name, REFUND, "refund") for name in NAMES] == [(200, {"refund": 1})] * 3
+        refunds = [service.send(name, REFUND, "refund") for name in NAMES]
+        assert refunds == [refunds[0]] * 3 and refunds[0][1]["refund"] > bought[1]["ticket"]
         assert [service.send(name, HOLD, "k1") for name in NAMES] == [held] * 3
         service.check_healthy()
 
