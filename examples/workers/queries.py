@@ -18,4 +18,4 @@ class ReadableSeats(Seats):
 
     @query
     def active_version(self) -> int:
-        return self.version
+        return int(self.version)
