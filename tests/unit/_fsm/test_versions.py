@@ -6,7 +6,17 @@ from hashlib import sha256
 
 import pytest
 
-from pyraft import FSM, BatchingFSM, ConfigError, FSMSnapshot, Log, Sessions, VersionedFSM, dispatch
+from pyraft import (
+    FSM,
+    BatchingFSM,
+    ConfigError,
+    FSMSnapshot,
+    HistoryAware,
+    Log,
+    Sessions,
+    VersionedFSM,
+    dispatch,
+)
 from pyraft._fsm.capabilities import capture_digest
 from pyraft.testing import check_fsm, local_cluster, migration
 from tests.support.banks import Bank, SecondBank, restored, written
@@ -153,3 +163,14 @@ def test_a_version_that_would_skip_the_migration_is_refused():
 
 def test_check_fsm_takes_a_migration():
     check_fsm(SecondBank, [pay := dispatch.encode(None, Bank.pay, "ann"), migration(2), pay])
+
+
+def test_history_replaced_needs_its_base_class_and_must_accept_the_state():
+    def history_replaced(self, index):
+        self.data = self.data.decode("ascii").encode()
+
+    commands = [b"a", b"\xff"]
+    with pytest.raises(ConfigError, match="Add HistoryAware"):
+        check_fsm(type("Unaware", (Blob,), {"history_replaced": history_replaced}), commands)
+    with pytest.raises(AssertionError, match="history_can_be_replaced"):
+        check_fsm(type("Aware", (Blob, HistoryAware), {"history_replaced": history_replaced}), commands)
