@@ -25,7 +25,8 @@ class FuzzOptions(ScenarioOptions):
     _workload_help: ClassVar[str] = (
         "core: commands go directly to Raft; service: real clients use keys, locks, queues and watches; "
         "on-disk: like core, with the state on disk; releases: an application is upgraded while clients use it; "
-        "divergence: a server gets a wrong state, or all get a harmless release "
+        "divergence: a server gets a wrong state, or all get a harmless release; "
+        "leases: like core, with workers that renew leases "
         "(default: core, and for run without --faults, --clients, --rate and --fsm, a mix of the first four)"
     )
 

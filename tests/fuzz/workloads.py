@@ -21,6 +21,7 @@ from .aimed.rivals import Rivals
 from .aimed.swapped_disk import SwappedDisk
 from .aimed.wrong_address import WrongAddress
 from .divergence.cluster import DivergenceCluster
+from .leases.cluster import WorkerCluster
 from .releases.careless import CarelessCluster
 from .releases.cluster import ReleaseCluster
 from .releases.faults import RELEASE_FAULTS, OlderBackups
@@ -142,12 +143,22 @@ class Divergence(Releases):
         return DivergenceCluster(scenario.servers, scenario.seed, scenario.seconds, **options)
 
 
+class Workers(Core):
+    """Workers renew ``Leases`` beside the clients of the core workload."""
+
+    _own_fsm = "a KvFsm"
+
+    def _new_cluster(self, scenario: Scenario, fsm: FsmFactory | None, **options: Any) -> SimCluster:
+        return WorkerCluster(scenario.servers, scenario.seed, **options)
+
+
 WORKLOADS = {
     "core": Core(),
     "service": Service(),
     "on-disk": Core(on_disk_with_sessions),
     "releases": Releases(),
     "divergence": Divergence(),
+    "leases": Workers(),
 }
 
 public.WORKLOADS.update(WORKLOADS)
