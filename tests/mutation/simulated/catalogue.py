@@ -31,6 +31,7 @@ from . import (
     snapshots,
     waits,
     wakeups,
+    worker_leases,
     wrong_state,
 )
 from .mutant import Mutant
@@ -65,4 +66,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *on_disk.MUTANTS,
     *releases.MUTANTS,
     *wrong_state.MUTANTS,
+    *worker_leases.MUTANTS,
 )
