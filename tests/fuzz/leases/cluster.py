@@ -17,6 +17,7 @@ from pyraft.futures import RaftFuture
 from pyraft.testing.cluster import SimCluster
 from pyraft.testing.liveness.final import FinalChecks
 from pyraft.testing.sim.server import SimServer
+from pyraft.testing.sim.tasks import SimTask
 from pyraft.testing.sim_kv import CommandRefused, KvFsm, encode_command
 
 from .checker import Moment, PromiseChecker
@@ -102,7 +103,7 @@ class WorkerCluster(LeaseCluster):
         ttl = min(max(timeout * Random(f"{seed}/ttl").choice([1, 2, 4, 8]), 0.5), 1.5)
         self._are_working = True
         self._unlisted = {f"w{number}" for number in range(_WORKERS)}
-        self._calls: list[Any] = []
+        self._calls: list[SimTask] = []
         super().__init__(servers, seed, ttl, **options)
         for name in sorted(self._unlisted):
             self.scheduler.spawn(name, partial(self._work, name))
@@ -110,13 +111,24 @@ class WorkerCluster(LeaseCluster):
     def _work(self, name: str) -> None:
         rng = self.scheduler.random(f"worker:{name}")
         while self._are_working:
-            server = rng.choice(list(self.servers.values()))
-            # An episode checks that the cluster recovers without further calls.
-            if server.is_up and server.id in self.leases and not self.clients_wait:
-                call = partial(self._call, server, name)
-                self._calls.append(self.scheduler.spawn(f"user-{server.id}-{name}", call, server.group))
+            self._start_call(name, rng)
             pauses = rng.uniform(0.0, 0.4), rng.uniform(0.95, 1.2)  # An expiry follows at 1 to 1.1.
             self.scheduler.sleep(self.ttl * pauses[name not in self._unlisted and rng.random() < 0.3])
+
+    def expire_command(self, server: SimServer, name: str) -> bytes:
+        """Sometimes stall after the decision, and let the worker call just then."""
+        rng = self.scheduler.fresh_random("decisions")
+        if self._are_working and rng.random() < 0.5:
+            self._start_call(name, rng)
+            self.scheduler.sleep(self.ttl * rng.choice([0.0, 0.1, 0.1, 1.0]) * rng.random())
+        return super().expire_command(server, name)
+
+    def _start_call(self, name: str, rng: Random) -> None:
+        server = rng.choice(list(self.servers.values()))
+        # An episode checks that the cluster recovers without further calls.
+        if server.is_up and server.id in self.leases and not self.clients_wait:
+            call = partial(self._call, server, name)
+            self._calls.append(self.scheduler.spawn(f"user-{server.id}-{name}", call, server.group))
 
     def _call(self, server: SimServer, name: str) -> None:
         """Register if the worker has no lease, and renew. This runs in the server's process, and ends with it."""

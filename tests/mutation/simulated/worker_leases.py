@@ -10,6 +10,7 @@ MUTANTS = (
         after="if False:",
         source="another leader may have renewed a lease since this server last led",
         workload="leases",
+        script="tests/sim/safety/leases/test_timers.py",
     ),
     Mutant(
         name="worker-lease-timers-survive-an-election",
