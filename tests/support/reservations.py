@@ -110,6 +110,7 @@ class Service:
         self.env["LISTEN"] = "127.0.0.1"
         self.host, self.tls = "localhost", ssl.create_default_context(cafile=self.home / "ca.pem")
         self.headers = {"Authorization": f"Bearer {self.env['SHOP_TOKEN']}"}
+        self.add()  # The page lists three members.
         return self
 
     def localize(self, script):

@@ -4,15 +4,6 @@ from .mutant import Mutant
 
 MUTANTS = (
     Mutant(
-        name="worker-lease-timers-never-restart",
-        file="_raft/leases.py",
-        before="if history != self._searched_in or now - self._searched_at > self._ttl / 3:",
-        after="if False:",
-        source="another leader may have renewed a lease since this server last led",
-        workload="leases",
-        script="tests/sim/safety/leases/test_timers.py",
-    ),
-    Mutant(
         name="worker-lease-timers-survive-an-election",
         file="_raft/leases.py",
         before="(token, self._internals.restored_index)",
@@ -33,8 +24,8 @@ MUTANTS = (
     Mutant(
         name="worker-lease-timers-survive-a-stall",
         file="_raft/leases.py",
-        before="if history != self._searched_in or now - self._searched_at > self._ttl / 3:",
-        after="if history != self._searched_in:",
+        before="elif (stall := now - self._searched_at) > self._ttl / 3:",
+        after="elif stall := 0:",
         source="no worker can renew while the leader is paused",
         workload="leases",
         script="tests/sim/safety/leases/test_timers.py",

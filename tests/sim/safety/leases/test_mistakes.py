@@ -7,6 +7,7 @@ import pytest
 
 from pyraft import ConfigError, Leases, RaftError
 from pyraft.testing.sim_kv import encode_command
+from tests.support.banks import Bank
 from tests.support.lease_scripts import CONFIG, TTL
 
 ARGUMENTS = {
@@ -140,6 +141,8 @@ def test_invalid_arguments_are_refused_and_leave_the_member_usable(start):
     for name in ("holders", "expire"):
         with pytest.raises(ConfigError, match="must be functions"):
             Leases(raft, **ARGUMENTS | {name: {}})
+    with pytest.raises(ConfigError, match="must return the encoded command"):
+        Leases(raft, **ARGUMENTS | {"expire": Bank.pay})
 
     leases = Leases(raft, **ARGUMENTS | {"ttl": timedelta(seconds=5)})
 
