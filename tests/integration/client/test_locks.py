@@ -5,6 +5,7 @@ import gc
 import io
 import threading
 from concurrent.futures import wait
+from contextlib import suppress
 
 import pytest
 
@@ -21,6 +22,8 @@ from pyraft import (
     TransportError,
     WouldDeadlockError,
 )
+from pyraft.client.recipes.grants import GrantTracker
+from pyraft.store import commands
 from pyraft.store.versions import QUEUE_BACKOFF, raise_version
 from tests.support.clusters import EXPIRING_TIMEOUT, STABLE_TIMEOUT, WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
@@ -191,6 +194,147 @@ def test_lock_is_lost_when_an_earlier_backup_is_restored(tmp_path):
 def drop_request(place, request, seconds):
     threading.Event().wait(seconds)
     raise TransportError("timed out")
+
+
+def doubt_session(hold):
+    """Have the client give up ``hold`` by its own clock, as after a pause, although its session is still alive."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(GrantTracker, "is_session_confirmed", property(lambda own: own is not hold._tracker))
+        assert hold.is_lost
+
+
+WRITES = {
+    "put": lambda client, key: client.put(key, b"late"),
+    "put with a ttl": lambda client, key: client.put(key, b"late", ttl=60),
+    "delete": lambda client, key: client.delete(key),
+    "delete_prefix": lambda client, key: client.delete_prefix(key),
+    "write": lambda client, key: client.write({key: b"late"}, expect={}),
+    "add": lambda client, key: client.add(key),
+    "apply": lambda client, key: client.apply(commands.write({key: b"late"})),
+    "with_timeout": lambda client, key: client.with_timeout(WAIT_TIMEOUT).put(key, b"late"),
+    "mapping": lambda client, key: client.mapping(key).put("", "late"),
+    "queue": lambda client, key: client.queue(key).put(b"late"),
+}
+
+
+@pytest.mark.parametrize("view", [lambda lock: lock, lambda lock: lock.blocking()], ids=["lock", "blocking"])
+def test_writes_in_the_block_of_a_lost_lock_are_refused(clients, view):
+    one, two = clients
+    two.put("fenced", b"1").result()
+    with pytest.raises(LockLostError), view(lock := one.lock("fenced")), one.lock("inner"):
+        assert one.add("fenced").result() == 2
+        doubt_session(lock._blocks[0].hold)
+        errors = {name: write(one, "fenced").exception() for name, write in WRITES.items()}
+
+    assert {name: type(error) for name, error in errors.items()} == dict.fromkeys(WRITES, LockLostError)
+    assert "nothing was written, because lock 'fenced' was lost" in str(errors["put"])
+    assert two.get("fenced").result().value == b"2"
+    one.put("fenced", b"after the block").result()
+
+
+def test_write_after_a_pause_is_refused_at_once(clients, monkeypatch):
+    """No timer has noticed the loss yet, and the thread of the session is of no help during an outage."""
+    one = clients[0]
+    with pytest.raises(LockLostError), one.lock("paused"), monkeypatch.context() as patch:
+        patch.setattr(GrantTracker, "is_session_confirmed", False)
+        patch.setattr(one._context.session, "send", lambda command: None)
+        error = one.put("paused", b"").exception(WAIT_TIMEOUT)
+
+    assert isinstance(error, LockLostError)
+
+
+@pytest.mark.parametrize("loss", ["doubt", "end", "end and reopen"])
+def test_write_of_a_thread_that_pauses_before_it_is_queued_is_refused(servers, clients, monkeypatch, loss):
+    (one, two), session = clients, clients[0]._context.session
+    send = session.send
+
+    def pause_and_send(command):
+        monkeypatch.undo()
+        if loss == "doubt":
+            doubt_session(hold)
+        else:
+            end_session(servers, one)
+            hold.release().result()  # The hold now counts as released, so only its session shows the loss.
+        if loss == "end and reopen":
+            one.lock("reopens").acquire().result().release().result()
+        with two.lock("raced"):
+            two.put("raced", b"successor").result()
+        send(command)
+
+    with suppress(LockLostError), one.lock("raced") as hold:
+        monkeypatch.setattr(session, "send", pause_and_send)
+        error = one.put("raced", b"late").exception()
+
+    assert isinstance(error, LockLostError)
+    assert two.get("raced").result().value == b"successor"
+
+
+def test_write_that_the_block_does_not_wait_for_is_applied_before_the_release(clients, monkeypatch):
+    one, outbox = clients[0], clients[0]._context.session._outbox
+    with one.lock("unawaited") as hold:
+        monkeypatch.setattr(outbox, "next_batch", lambda *_: [])
+        written, released = one.put("unawaited", b""), hold.release()
+        monkeypatch.undo()
+        one._context.session.request_keepalive()
+
+    assert written.result() and released.result() is None
+
+
+def test_task_of_a_lost_async_block_cannot_write_and_yields_to_its_cancellation(clients):
+    one, errors = clients[0], []
+
+    async def work():
+        async with one.lock("async fence") as hold:
+            doubt_session(hold)
+            for _ in range(10_000):
+                try:
+                    await one.put("async fence", b"")
+                except LockLostError as error:
+                    errors.append(error)
+            errors.append("never canceled")
+
+    with pytest.raises(LockLostError):
+        asyncio.run(work())
+    assert "never canceled" not in errors
+    assert one.get("async fence").result() is None
+
+
+def test_writes_that_do_not_rely_on_a_lost_lock_succeed(clients):
+    one, two = clients
+    with pytest.raises(LockLostError, match="while holding it"), one.lock("free") as hold:
+        doubt_session(hold)
+        revision = one.put("free", b"1", expect=0).result()
+        revision = one.write({"free": b"2"}, expect={"free": revision}).result()
+        assert one.delete("free", expect=revision).result()
+        one.update("free", lambda _: b"3").result()
+        assert in_thread(lambda: one.put("free", b"thread").exception())() is None
+        with two.lock("other client"):
+            two.put("free", b"other client").result()
+        with one.lock("free"):
+            one.put("free", b"acquired again").result()
+
+
+def test_lost_semaphore_or_bare_acquisition_blocks_no_write(clients):
+    one = clients[0]
+    for name, options in {"untimed": {}, "timed": {"timeout": WAIT_TIMEOUT}}.items():
+        lock = one.lock(name).blocking()
+        assert lock.acquire(**options)
+        doubt_session(lock.hold)
+        one.put(name, b"").result()
+        with pytest.raises(LockLostError):
+            lock.release()
+    with pytest.raises(LockLostError, match="while holding it"), one.lock("slots", slots=2) as hold:
+        doubt_session(hold)
+        one.put("slots", b"").result()
+
+
+def test_write_after_an_early_release_outlives_the_session(servers, clients):
+    one = clients[0]
+    with one.lock("early") as hold:
+        hold.release().result()
+        end_session(servers, one)
+        assert isinstance(one.put("early", b"").exception(), SessionEndedError)
+        one.put("early", b"").result()
 
 
 def test_async_with_block_is_canceled_when_the_lock_is_lost(servers, clients):
