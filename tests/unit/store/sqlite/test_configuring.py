@@ -7,6 +7,7 @@ import pytest
 
 from pyraft import ConfigError, command
 from pyraft.store import SqliteFSM
+from tests.support.sessions_on_disk import persisted
 
 HEADER = ("application_id", "default_cache_size", "schema_version", "user_version", "page_count")
 COMMIT_IF_OPEN = "COMMIT TRANSACTION"  # A reader has no transaction to commit.
@@ -264,3 +265,12 @@ def test_new_database_accepts_its_journal_mode_after_a_temporary_view(tmp_path):
     view = "CREATE TEMP VIEW chosen AS SELECT 'blue' AS name"
     with opened(tmp_path, view, "PRAGMA journal_mode = WAL", COMMIT_IF_OPEN) as fsm:
         assert fsm.db.execute("SELECT name FROM chosen").fetchall() == [("blue",)]
+
+
+@pytest.mark.parametrize(("statements", "is_kept"), [((), False), (("PRAGMA secure_delete = OFF",), True)])
+def test_a_snapshot_has_no_deleted_rows_unless_the_class_chooses_speed(tmp_path, statements, is_kept):
+    with opened(tmp_path, *statements) as fsm:
+        fsm.run("INSERT INTO rooms SELECT 'private ' || day FROM bookings")
+        fsm.run("DELETE FROM rooms WHERE rowid > 1")
+
+        assert (b"private 2024-12" in persisted(fsm.snapshot())) == is_kept
