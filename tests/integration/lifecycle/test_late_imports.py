@@ -84,6 +84,22 @@ with node("n1") as one, node("n2") as two:
     one.restore(f"{home}/backup").result(60)
 """
 
+PICKLE = """
+import pickle
+from pyraft import Raft, VersionedFSM
+from pyraft.transport import TcpTransport
+
+class Pickled(VersionedFSM):
+    code_version = 1
+    def apply(self, log): ...
+    def snapshot(self): return pickle.dumps("state")
+    def restore(self, source): source.read()
+
+transport = TcpTransport("127.0.0.1:0")
+with Raft.open(home, id="n1", fsm=Pickled(), transport=transport, bootstrap={"n1": transport.local_address}) as raft:
+    raft.apply(b"command", 60, forward=True).result()
+"""
+
 CLIENT = """
 import socket
 from pyraft import Client
@@ -94,10 +110,16 @@ with socket.socket() as reserved:
         assert client.get("key").exception() is not None
 """
 
-PROGRAMS = {"tls": TLS + SERVERS, "tracing": TRACING + SERVERS, "tcp": LIBRARY, "client": CLIENT}
+PROGRAMS = {
+    "tls": TLS + SERVERS,
+    "tracing": TRACING + SERVERS,
+    "tcp": LIBRARY,
+    "pickle": PICKLE,
+    "client": CLIENT,
+}
 
 
-@pytest.mark.nightly
+@pytest.mark.nightly(promises=["pickle"])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_no_module_is_first_imported_on_a_background_thread(name, tmp_path):
     if name == "tls":
