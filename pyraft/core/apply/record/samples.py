@@ -42,7 +42,6 @@ class Samples:
     """The samples that one server takes, and those that it compares in its replay.
 
     Attributes:
-        due_index: The index before which ``take`` need not be called.
         wanted: The samples from other source files, by ascending index, until this replay has compared them.
     """
 
@@ -52,16 +51,16 @@ class Samples:
         self._modules = _modules_of(type(fsm))
         sources = ((name, _source_of(name)) for name in islice(self._modules, _MAX_SOURCES))
         self._sources = {_SOURCE | _checksum(name): crc32(source) for name, source in sources if source}
-        self._taken = self._due_at = self.due_index = 0
+        self._taken = self._due_at = self._due_index = 0
         self._before: dict[int, str] | None = None
 
     def take(self, log: Log, result: object) -> Sample:
         """Return the sample of the command that has just been applied. It is empty unless a sample is due."""
-        if log.appended_at < self._due_at or not self._sources:
+        if log.index < self._due_index or log.appended_at < self._due_at or not self._sources:
             return {}
         self._taken += 1
         if self._taken >= _BURST:
-            self.due_index, self._due_at = log.index + _PAUSE_ENTRIES, log.appended_at + _PAUSE_NS
+            self._due_index, self._due_at = log.index + _PAUSE_ENTRIES, log.appended_at + _PAUSE_NS
         returned = self._returned(result)
         # An attribute that is the result itself may only repeat it for a status page, so other places come first.
         for skipped in (result, None) if returned else ():
@@ -197,7 +196,7 @@ def _scope_of(name: str) -> dict[str, Any]:
 
 def _source_of(name: str) -> bytes:
     """Return the source of a loaded module, or nothing if it has no readable source file."""
-    path = Path(_scope_of(name).get("__file__") or "")
     with suppress(OSError):
-        return path.read_bytes() if path.suffix == ".py" else b""
+        if (path := Path(_scope_of(name).get("__file__") or "")).suffix == ".py":
+            return path.read_bytes()
     return b""
