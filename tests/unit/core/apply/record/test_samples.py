@@ -12,6 +12,7 @@ from textwrap import indent
 import pytest
 
 from pyraft import Log
+from pyraft.core.apply.disk_fsm import DiskFsm
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.apply.record.outcomes import decode_sample
 from pyraft.core.apply.record.replay import RecordFile, _decode
@@ -92,13 +93,13 @@ class Member:
         source = PROGRAM.format(release=release, body=body, base=base, header=header)
         return self.load(bank=source, **sources).Bank()
 
-    def run(self, fsm, logs, after=0, batch=1):
+    def run(self, fsm, logs, after=0, batch=1, disk=None):
         """Apply the entries that follow a snapshot at ``after``, and return the replay check."""
         store, record = InmemStore(), RecordFile(self.folder)
         store.store_logs(logs)
         start = SnapshotMeta("", after, 1, voters("n1"), 0, 0) if after else None
         runner = FsmRunner(
-            ThreadRuntime(), "n1", fsm, NodeLog(store), int, fail_futures_inline, start, record=record
+            ThreadRuntime(), "n1", fsm, NodeLog(store), int, fail_futures_inline, start, disk, record
         )
         for offset in range(after, len(logs), batch):
             runner._apply(logs[offset : offset + batch], None)
@@ -206,6 +207,16 @@ def test_versioned_fsm_takes_no_samples(member):
     assert member.sampled() == []
 
 
+def test_state_on_disk_takes_no_samples(member):
+    body = f"self.open = self.commit = self.sync = lambda *_: {{}}; {FEE}"
+    (bank := member.bank(1, body)).apply(commands(1)[0])
+    disk = DiskFsm(ThreadRuntime(), bank, str(member.folder))
+    disk.open()
+    member.run(bank, commands(), disk=disk)
+
+    assert RecordFile(member.folder).read() and member.sampled() == []
+
+
 def test_class_without_a_source_file_takes_no_samples(member):
     bank = member.bank(1)
     (member.folder / "bank.py").unlink()
@@ -223,6 +234,15 @@ def test_unchanged_files_are_never_refused(member):
 
         assert not member.refusal(member.bank(1, body), commands())
         assert member.refusal(member.bank(1, body, header="# A comment."), commands())
+
+
+def test_module_that_only_the_later_run_has_loaded_is_no_change(member):
+    body = "self.rows[name] = n + ('rules' in __import__('sys').modules); return self.rows[name]"
+    member.run(member.bank(1, body, header="lazy import rules", rules="FEE = 1"), commands())
+    bank = member.bank(1, body, header="lazy import rules")
+    import_module("rules")
+
+    assert not member.refusal(bank, commands())
 
 
 @pytest.mark.parametrize(
