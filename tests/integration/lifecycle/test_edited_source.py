@@ -3,7 +3,7 @@
 import os
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from types import ModuleType
 
 import pytest
@@ -12,8 +12,9 @@ from pyraft import Config, ConfigError, Configuration, Raft, WrongStateError, re
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport, TcpTransport
-from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config, eventually
 from tests.support.offline_commands import pyraft
+from tests.support.ports import free_addresses
 from tests.support.releases import PREVIOUS, code_of
 
 TILL = """
@@ -25,14 +26,14 @@ class Till(FSM):
     def apply(self, log):
         if not log.data[0]:
             raise ValueError("nothing to add")
-        self.total += log.data[0] - {fee}
+        self.total += (log.data[0] - {fee}) * {unit}
         return f"{word} {{self.total}}"
 
     def snapshot(self):
-        return b"%d" % self.total
+        return b"%d" % (self.total // {unit})
 
     def restore(self, source):
-        self.total = int(source.read())
+        self.total = int(source.read()) * {unit}
 """
 IN_PREVIOUS_RELEASE = """
 import sys
@@ -51,10 +52,10 @@ print(sys.modules["pyraft"].__file__)
 def till(tmp_path, monkeypatch):
     """Return a function that writes the source file of a release, and creates an instance from it."""
 
-    def load(fee, word="total"):
+    def load(fee, word="total", unit=1):
         module = ModuleType("till")
         module.__file__ = str(path := tmp_path / "till.py")
-        path.write_text(source := TILL.format(fee=fee, word=word))
+        path.write_text(source := TILL.format(fee=fee, word=word, unit=unit))
         monkeypatch.setitem(sys.modules, "till", module)
         exec(source, vars(module))
         return module.Till()
@@ -62,10 +63,14 @@ def till(tmp_path, monkeypatch):
     return load
 
 
-def total(home, fsm, *amounts):
+def serve(home, fsm):
     transport = TcpTransport("127.0.0.1:0")
     options = {"transport": transport, "bootstrap": {"n1": transport.local_address}}
-    with Raft.open(home, id="n1", fsm=fsm, config=config(SINGLE_SERVER_TIMEOUT), **options) as raft:
+    return Raft.open(home, id="n1", fsm=fsm, config=config(SINGLE_SERVER_TIMEOUT), **options)
+
+
+def total(home, fsm, *amounts):
+    with serve(home, fsm) as raft:
         raft.wait_for_leader(WAIT_TIMEOUT)
         for amount in amounts:
             raft.apply(bytes([amount])).exception(WAIT_TIMEOUT)
@@ -94,6 +99,39 @@ def test_edited_fee_is_served_once_it_is_accepted(home, till, capsys):
     pyraft(capsys, "accept", home)
 
     assert total(home, till(fee=2)) == total(home, till(fee=2)) == 81
+
+
+def test_restore_ends_the_refusal(home, till, tmp_path):
+    with serve(tmp_path / "other", till(fee=1)) as raft:
+        raft.apply(bytes([8]), WAIT_TIMEOUT, forward=True).result()
+        raft.backup(tmp_path / "backup").result(WAIT_TIMEOUT)
+
+    with serve(home, till(fee=2)) as raft:
+        assert isinstance(raft.read(id, WAIT_TIMEOUT).exception(), WrongStateError)
+        raft.restore(tmp_path / "backup").result(WAIT_TIMEOUT)
+        assert raft.read(lambda till: till.total, WAIT_TIMEOUT).result() == 7
+    assert total(home, till(fee=2)) == 7
+
+
+def test_new_unit_is_served_once_the_majority_has_an_equal_snapshot(tmp_path, till, caplog):
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+
+    def start(id, fsm):
+        options = {"transport": TcpTransport(members[id]), "bootstrap": members, "config": config()}
+        return stack.enter_context(Raft.open(tmp_path / id, id=id, fsm=fsm, **options))
+
+    def cents():
+        with suppress(WrongStateError):
+            return edited.read(lambda till: till.total, WAIT_TIMEOUT).result()
+
+    with ExitStack() as stack:
+        *_, last = [start(id, till(fee=1)) for id in members]
+        last.apply(bytes([6]), WAIT_TIMEOUT, forward=True).result()
+        last.shutdown().result(WAIT_TIMEOUT)
+        edited = start("n3", till(fee=1, unit=100))
+
+        assert eventually(cents, "the edited member serves") == 500
+        eventually(lambda: "the changed replay was accepted" in caplog.text, "the replay is accepted")
 
 
 def test_check_finds_an_edited_fee(home, till, capsys):

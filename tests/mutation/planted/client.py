@@ -91,8 +91,8 @@ RECREATED_CLUSTERS = Suite(
         (
             "ticket-used-in-other-session",
             "client/outbox.py",
-            'return command.session not in ("", self.session)',
-            "return False",
+            'return None if command.session in ("", self.session) else SessionEndedError()',
+            "return None",
         ),
         (
             "watch-resumes-on-other-history",

@@ -12,7 +12,6 @@ import sys
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from importlib.util import resolve_name
 from itertools import islice
 from pathlib import Path
 from types import FunctionType, MemberDescriptorType, ModuleType
@@ -35,7 +34,7 @@ _BURST, _PAUSE_ENTRIES, _PAUSE_NS = 16, 1024, 10**9
 _WORD = re.compile(r"-?\w(?:[\w.@-]*\w)?")
 _NUMBER = re.compile(r"(?!.*\d{9})(?=.*\d)[\w.-]{1,16}")
 """An amount, or a short ID such as ``ord-7`` or ``10.0.0.5``. Times, durations and UUIDs are longer."""
-_IMPORT = re.compile(rb"^(?:lazy )?(?:from|import) ([\w.]+)", re.MULTILINE)
+_IMPORT = re.compile(r"^(?:lazy )?(?:from|import) (\.*)([\w.]*)", re.MULTILINE)
 
 
 class Samples:
@@ -183,9 +182,10 @@ def _modules_of(kind: type) -> dict[str, None]:
                 names[vars(value).get("__name__", "")] = None
             elif issubclass(type(value), type | FunctionType):
                 names[str(getattr(value, "__module__", ""))] = None
-        for imported in _IMPORT.findall(_source_of(name)):  # An imported constant does not name its module.
-            with suppress(ImportError):
-                names[resolve_name(imported.decode(), scope.get("__package__"))] = None
+        # An imported constant does not name its module, so the statements are read too.
+        for dots, imported in _IMPORT.findall(_source_of(name).decode(errors="replace")):
+            package = str(scope.get("__package__")).rsplit(".", len(dots) - 1)[0] if dots else ""
+            names[f"{package}.{imported}".strip(".")] = None
     return {name: None for name in names if not is_library(name)}
 
 

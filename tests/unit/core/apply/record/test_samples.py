@@ -266,6 +266,19 @@ def test_sources_are_the_modules_that_the_class_imports_directly(member, header,
     assert bool(member.refusal(bank(2), commands())) == is_refused
 
 
+def test_sources_include_a_base_class_and_its_relative_imports(member):
+    def bank(release):
+        base = "from pyraft import FSM\nfrom .rules import FEE\nclass Base(FSM):\n    fee = FEE"
+        sources = {"shop_in_base": base, "shop_in_rules": f"FEE = {release}"}
+        return member.bank(
+            1, FEE.replace("RELEASE", "self.fee"), "Base", "from shop.base import Base", **sources
+        )
+
+    member.run(bank(1), commands())
+
+    assert member.refusal(bank(2), commands())
+
+
 def test_lazy_import_is_not_carried_out(member):
     member.run(member.bank(1, header="lazy import rules", rules="raise SystemExit"), commands())
 
