@@ -214,7 +214,7 @@ def test_summary_lists_situations_that_were_never_reached():
         (["--config", "speed=3"], "unknown setting 'speed'"),
         (["--config", "pre_vote"], "expected name=value, got 'pre_vote'"),
         (["--config", "pre_vote=maybe"], "pre_vote must be a number, true or false, got 'maybe'"),
-        (["--config", "heartbeat_timeout=9"], "election_timeout=1.0 is less than heartbeat_timeout=9"),
+        (["--config", "election_timeout=0.9"], "election_timeout=0.9 is less than heartbeat_timeout=1"),
         (["--fsm", "nowhere:Fsm"], "failed to load fsm 'nowhere:Fsm'"),
         (["--fsm", "json:loads"], "fsm must be callable without arguments"),
         (["--fsm", f"{FSMS}:Unbuildable"], "fsm must be callable without arguments"),
