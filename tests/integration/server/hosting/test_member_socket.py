@@ -299,6 +299,20 @@ def test_each_cause_is_named_without_a_wait(cluster, tmp_path, capsys, monkeypat
     assert "not a directory" in refusal(capsys, "status", directory / "data.mdb", code=2)
 
 
+@pytest.mark.parametrize("cause", ["serve_operators", "pip install", "Another file", "disk is full"])
+def test_missing_socket_is_blamed_on_its_cause(cluster, capsys, monkeypatch, cause):
+    with cluster(members=["n1"]) as [raft]:
+        os.utime(f"{home(raft)}/pyraft.lock", (0, 0))
+        if cause == "pip install":
+            monkeypatch.setitem(sys.modules, "uvicorn", None)
+        elif cause == "Another file":
+            os.mkdir(f"{home(raft)}/member.sock")
+        elif cause == "disk is full":
+            monkeypatch.setattr("pyraft.cli.member_directory._FULL_BYTES", 1 << 62)
+        error = refusal(capsys, "status", home(raft))
+        assert cause in error and ("pip install" in error) == (cause == "pip install")
+
+
 @pytest.mark.skipif(os.getuid() == 0, reason="root can open any socket")
 def test_another_user_is_told_which_one_to_be(cluster, capsys):
     with cluster(members=["n1"]) as [raft], serve_operators(raft):
