@@ -1,9 +1,12 @@
 """``pyraft init DIR --from FILE``. The crashes are in tests/sim/safety/test_founding_from_backup.py."""
 
+import os
+import shutil
 import sqlite3
 import threading
 from contextlib import ExitStack, closing
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 
@@ -100,6 +103,29 @@ def test_refused_file_leaves_the_member_waiting(start, backup, init, tmp_path):
     Strict.is_pleased = True
     init(backup, "--advance", 1000)
     assert state(raft) == {"key": 5} and 1000 < raft.applied_index < 1100
+
+
+def test_piped_backup_is_refused_before_it_is_opened(start, init, tmp_path, capsys):
+    start("n1", Sums(), ["n1"])
+    os.mkfifo(tmp_path / "pipe")
+    for file in tmp_path / "pipe", "-":
+        assert "is not a regular file" in init(file, code=2)
+        pyraft("restore", tmp_path / "n1", file, "--yes", code=2)
+        assert "is not a regular file" in capsys.readouterr().err
+    assert "is a directory" in init(tmp_path, code=2)
+    assert "failed to read" in init(tmp_path / "missing", code=2)
+
+
+def test_lack_of_space_gives_the_amount(start, backup, init, monkeypatch):
+    start("n1", Sums(), ["n1"])
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=200_000_000))
+    error = init(backup, code=3)
+    assert "200 MB free" in error and "Free at least 69 MB more" in error and "transfer" not in error
+
+
+def test_backup_and_restore_may_take_longer_than_a_minute(start, backup, tmp_path):
+    pyraft("backup", tmp_path / "lost", backup, "--timeout", 120)
+    pyraft("--timeout", "2h", "restore", tmp_path / "lost", backup, "--yes")
 
 
 def test_options_of_a_restore_need_a_file(tmp_path):
