@@ -1,5 +1,6 @@
 """Tests for discovered addresses that pass to another cluster."""
 
+import threading
 from contextlib import ExitStack
 
 import pytest
@@ -9,8 +10,9 @@ from pyraft.client.context import ClientRuntime
 from pyraft.client.http.endpoints import EndpointPool
 from pyraft.server import Server
 from pyraft.server.http.routes import _ROUTES
+from pyraft.snapshots import FileSnapshotStore
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
-from tests.support.http_clusters import running, send_http
+from tests.support.http_clusters import agreed_leader, any_follower, running, send_http
 from tests.support.ports import free_ports
 
 
@@ -91,6 +93,34 @@ def test_a_client_that_has_seen_a_gap_refuses_only_a_directory_from_before_it(tm
                 assert send_http(server, "GET", "/v1/members", pyraft_seen=seen).status == 200
         with alone(tmp_path / "replacement", clients):
             assert client.get("price").result().value == b"9"
+
+
+def test_a_member_that_is_copying_a_restored_state_is_not_taken_for_a_revived_one(tmp_path):
+    class HeldSnapshots(FileSnapshotStore):
+        is_held = False
+
+        def create(self, *arguments):
+            if self.is_held:
+                is_copying.set()
+                may_finish.wait(WAIT_TIMEOUT)
+            return super().create(*arguments)
+
+    is_copying, may_finish = threading.Event(), threading.Event()
+    with alone(tmp_path / "other", "127.0.0.1:0") as other:
+        assert send_http(other, "PUT", "/v1/keys/price", b"7").status == 204
+        other.raft.backup(tmp_path / "backup").result(WAIT_TIMEOUT)
+    stores = {id: HeldSnapshots(tmp_path / f"{id} snapshots") for id in ("n1", "n2", "n3")}
+    with running(tmp_path, each=lambda id: {"snapshot_store": stores[id]}) as servers, ExitStack() as stack:
+        stack.callback(may_finish.set)
+        leader, slow = agreed_leader(servers), any_follower(servers)
+        stores[slow.raft.config.local_id].is_held = True
+        leader.raft.restore(tmp_path / "backup").result(WAIT_TIMEOUT)
+        assert is_copying.wait(WAIT_TIMEOUT)
+
+        seen = leader.raft.last_index
+        assert send_http(slow, "PUT", "/v1/keys/order", b"1", pyraft_seen=str(seen)).status == 204
+        assert slow.raft.last_index < 1000
+        assert send_http(slow, "PUT", "/v1/keys/order", b"1", pyraft_seen=str(seen + 10**9)).status == 421
 
 
 def test_the_member_list_of_a_rebuilt_cluster_counts_despite_its_lower_version():
