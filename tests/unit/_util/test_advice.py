@@ -62,7 +62,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
         (
             server(configuration=Configuration.of_voters({"s2": "s2:1"})).problems.describe(),
             [
-                "(s2): if it was removed intentionally, shut it down permanently; "
+                "(s2): if s1 was removed intentionally, shut s1 down permanently; "
                 "otherwise call `pyraft members add s1 s1`"
             ],
         ),

@@ -135,6 +135,34 @@ def test_names_that_differ_at_the_end_are_shown_whole(server, connect, browser):
         assert not browser.look(f"[...document.querySelectorAll('#rest .data, #rest bdi')].some({is_cut})")
 
 
+def test_long_keys_that_differ_at_the_end_are_shown_whole(server, connect, browser):
+    keys = ["tenant/" * 40 + end for end in ("high", "low")]
+    connect().write(dict.fromkeys(keys, b"line\n" * 9)).result()
+    browser.open(f"http://{server.clients}/#keys")
+    browser.wait_for_texts("#keys button.data", keys)
+    for width in (360, 1280):
+        browser.set_width(width)
+        program = (
+            "[...document.querySelectorAll('#keys bdi')].map(item => item.scrollHeight > item.clientHeight)"
+        )
+        assert browser.look(program) == [False, True] * 2  # Only the values are cut.
+
+
+def test_no_table_hides_a_long_session_id(server, connect, browser):
+    restore_with_held_locks(server, 2**52)
+    holder, waiter = connect(), connect()
+    holder.queue("jobs").put(b"").result()
+    with holder.lock("nightly-report", note=b"worker-1"):
+        hold = waiter.lock("nightly-report", note=b"worker-2").acquire()
+        browser.open(f"http://{server.clients}/")
+        browser.wait_for("worker-2")
+        for width in (320, 360, 414, 900, 1010, 1280):
+            browser.set_width(width)
+            is_cut = "item => item.scrollWidth > item.clientWidth"
+            assert not browser.look(f"[...document.querySelectorAll('#rest section')].some({is_cut})"), width
+    hold.result().release().result()
+
+
 def test_blank_characters_in_names_are_escaped(server, connect, browser):
     names = {
         " a": r"\x20a",
@@ -198,6 +226,24 @@ def test_keys_stay_while_the_member_is_down_but_not_under_another_prefix(server,
     browser.wait_for_texts("#keys .data", [])
 
 
+def test_a_stale_page_of_keys_stays_if_another_page_cannot_be_loaded(server, browser):
+    keys = [f"key/{number:02}" for number in range(60)]
+    with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
+        client.write(dict.fromkeys(keys, b"")).result()
+    browser.open(f"http://{server.clients}/#keys")
+    browser.wait_for_texts("#keys button.data", keys[:25])
+    browser.look("document.querySelector('#next').click()")
+    browser.wait_for_texts("#keys button.data", keys[25:50])
+    server.stop()
+    browser.wait_for("The keys below may be stale.")
+
+    for button in "next", "previous":
+        browser.look(f"find('#notice').textContent = '…'; find('#{button}').click()")
+        browser.wait_for("Failed to read the keys")
+        assert browser.texts("#keys button.data") == keys[25:50]
+        assert "Keys 26 to 50" in browser.text()
+
+
 def test_the_title_tells_an_election_from_a_lost_quorum(tmp_path, browser):
     with running(tmp_path) as servers:
         leader = agreed_leader(servers)
@@ -217,10 +263,12 @@ def test_the_title_tells_an_election_from_a_lost_quorum(tmp_path, browser):
             "leaderSeenAt = performance.now() + 3600000"
         )  # A slow machine may have used up the time.
         wait_for_title(browser, "▲ election · pyraft")
+        assert browser.texts("#health.ill h1 span") == ["▲"]
         browser.look("leaderSeenAt = performance.now() - ELECTION_MILLISECONDS")
         wait_for_title(browser, "■ no leader · pyraft")
         third.stop()
         wait_for_title(browser, "■ no quorum · pyraft")
+        assert browser.texts("#health.down h1 span") == ["■"]
 
 
 def test_tables_show_their_most_important_rows_and_count_the_others(server, connect, browser, monkeypatch):

@@ -11,9 +11,10 @@ from pyraft import Client, Log, LogType, Raft, VersionedFSM, WrongStateError
 from pyraft.raft import RaftInternals
 from pyraft.store import commands
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, config, eventually
-from tests.support.http_clusters import any_follower, running, send_http
+from tests.support.http_clusters import agreed_leader, any_follower, running, send_http
 from tests.support.offline_commands import pyraft
 from tests.support.ports import free_addresses
+from tests.support.serve_processes import run_cli
 
 pytestmark = pytest.mark.quick
 
@@ -48,6 +49,39 @@ def test_client_and_its_watch_move_on_and_only_a_diagnosis_reads_the_state(tmp_p
             assert replacement.puts["colour"].value == b"red"
             client.put("colour", b"blue").result()
             assert client.get("colour").result().value == b"blue"
+
+
+def test_command_for_the_directory_of_a_refusing_member_names_another_at_once(tmp_path, capsys):
+    with running(tmp_path) as servers:
+        if (leader := agreed_leader(servers)) is servers[0]:
+            leader.raft.leadership_transfer("n2").result(WAIT_TIMEOUT)
+            agreed_leader(servers)
+        odd = servers[0]
+        assert send_http(odd, "PUT", "/v1/keys/colour", b"red").status == 204
+        odd.raft.read_index(WAIT_TIMEOUT).result()
+        damage = commands.write({"colour": b"wrong"})
+        odd.fsm.fsm.apply_batch([Log(odd.raft.applied_index, 2, LogType.COMMAND, damage)])
+        odd.raft.verify_state(WAIT_TIMEOUT).result()
+        eventually(lambda: is_refusing(odd.raft))
+
+        options = ["--servers", tmp_path / "n1", "--timeout", 60]
+        for command in ["backup", tmp_path / "file"], ["get", "a"], ["put", "a", "b"], ["lock", "a", "true"]:
+            assert run_cli([*command, *options], {})[0] == 3
+            error = capsys.readouterr().err
+            assert (
+                "its state is wrong" in error
+                and f"on n2 instead, or with --servers {servers[1].clients}" in error
+            )
+        assert run_cli(["backup", tmp_path / "file", "--max-age", "inf", *options], {})[0] == 0
+
+        # The member still serves the commands for its repair, so those wait for the cluster.
+        for server in servers[1:]:
+            server._transfer_leadership = lambda: None
+            server.stop()
+        eventually(lambda: odd.raft.leader_id is None)
+        for command, gives_up in (["members", "remove", "n1"], False), (["get", "a"], True):
+            assert run_cli([*command, *options[:-1], 0.2], {})[0] == 3
+            assert ("No other member is known" in capsys.readouterr().err) == gives_up
 
 
 class Tally(VersionedFSM):
