@@ -43,7 +43,7 @@ def test_epochs_rise_after_every_disk_is_lost(tmp_path):
 
     with closing(Service(tmp_path / "service", example=SHARDS).secure()) as service, ExitStack() as stack:
         code = service.home / "service.py"  # The members behave as they do beyond loopback.
-        code.write_text(code.read_text().replace("Config(", "Config(allow_new_cluster=False, "))
+        code.write_text(code.read_text().replace("Config(tr", "Config(allow_new_cluster=False, tr"))
         options = {"verify": service.tls, "headers": service.headers, "trust_env": False}
         urls = [f"https://localhost:{port}" for port in service.ports.values()]
         members = [stack.enter_context(httpx2.Client(base_url=url, **options)) for url in urls]
