@@ -70,8 +70,7 @@ def stored_result(fsm, method):
             "cannot set Failing.value to a value of type range, which cannot be stored in a snapshot. "
             f"Use {TYPES} or set. If it is a domain type such as a dataclass, an enum or Decimal, or a RetryCache, "
             "list it in the class statement: types=[...]. If the class already has data, do that in a new class "
-            "version, because this command must still fail when the log is replayed. For a type such as "
-            "Counter or deque, assign one in __init__ too. Define a lock or "
+            "version, because this command must still fail when the log is replayed. Define a lock or "
             "another resource in the class body instead",
         ),
         (

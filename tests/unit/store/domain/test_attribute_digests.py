@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft.core.divergence.verification import _comparable_digests
+from pyraft.core.divergence.comparable import comparable_digests
 from pyraft.store._sessions.digest import capture_both
 from tests.support.class_shapes import define, used
 
@@ -22,7 +22,7 @@ def response(shop):
 
 
 def compared(*shops):
-    return sorted(_comparable_digests({f"n{n}": response(shop) for n, shop in enumerate(shops, 1)}))
+    return sorted(comparable_digests({f"n{n}": response(shop) for n, shop in enumerate(shops, 1)}))
 
 
 @pytest.mark.parametrize(("old", "new"), RELEASES.values(), ids=RELEASES)
@@ -54,4 +54,4 @@ def test_side_store_keeps_the_attributes():
     "step", ["for _ in range(1100): self.total = [self.total]", "self.total = bytes(17 << 20)"]
 )
 def test_attribute_that_is_too_deep_or_too_large_is_left_out(step):
-    assert len(used(define(step, init="self.total = 0"), 1).digest()().attributes) <= 1
+    assert sum(map(bool, used(define(step, init="self.total = 0"), 1).digest()().attributes.values())) <= 1
