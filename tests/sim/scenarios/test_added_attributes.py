@@ -1,6 +1,7 @@
 """A release adds an attribute to a ``Replicated`` class, and is rolled back."""
 
-from types import SimpleNamespace
+from functools import wraps
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -24,7 +25,8 @@ class Shop(Replicated, types=[]):
 class SetsFields(Shop):
     @command
     def edit(self, name: str):
-        setattr(SimpleNamespace(), name, 1)
+        setattr(order := SimpleNamespace(), name, 1)
+        return order.refunds
 
 
 class PassesItself(Shop):
@@ -102,7 +104,7 @@ def test_added_statistic_fails_at_the_first_member_even_after_an_earlier_rollbac
 
 def test_going_back_also_repairs_a_member_with_a_manifest():
     class Declared(Counting):
-        __same_effect__ = [*same_effect_entries(Counting.__pyraft_schema__, False).values()]
+        __same_effect__ = tuple(same_effect_entries(Counting.__pyraft_schema__, False).values())
 
     with Shops(Shop, Shop, Shop, wrap=Sessions) as cluster:
         cluster.run_until(lambda: all(s.fsm.fsm._replicated.manifests for s in cluster.servers.values()))
@@ -160,6 +162,10 @@ def note(shop, cents):
     shop.last = cents
 
 
+pricing = ModuleType("pricing")
+pricing.note = note
+
+
 class Pricer:
     def note(self, shop, cents):
         shop.last = cents
@@ -178,15 +184,30 @@ def creating(how, cents):
         def count(self):
             setattr(self, f"last{1}", cents)
 
+    def stamping(method):
+        @wraps(method)
+        def stamp(self):
+            self.last = cents
+
+        return stamp
+
+    class ByDecorator(Shop):
+        @stamping
+        def count(self): ...
+
+    class ByModule(Shop):
+        def count(self):
+            pricing.note(self, cents)
+
     class ByApply(Shop):
         def apply(self, log):
             self.last = cents
             return super().apply(log)
 
-    return {"function": ByFunction, "helper": ByHelper, "setattr": BySetattr, "apply": ByApply}[how]
+    return locals()[f"By{how}"]
 
 
-@pytest.mark.parametrize("how", ["function", "helper", "setattr", "apply"])
+@pytest.mark.parametrize("how", ["Function", "Helper", "Setattr", "Decorator", "Module", "Apply"])
 def test_attribute_that_code_creates_is_still_compared_after_a_restart(how):
     with Shops(*[creating(how, 250)] * 3) as cluster:
         for id in cluster.servers:

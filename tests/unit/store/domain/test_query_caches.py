@@ -104,8 +104,9 @@ def test_cached_property_that_a_command_clears_gets_the_line_that_cures_it():
         "vars(self).pop('compiled', 0)",
         "@cached_property\ndef compiled(self):\n    return [range(1)]",
     )
-    assert (shop := used(define(step, body), 1)).compiled
+    shop = used(define(step, body), 1)
+    assert shop.compiled
     with pytest.raises(ConfigError, match=f"attribute compiled .*{re.escape(line)}"):
         shop.snapshot()
-    assert (shop := used(define(step, f"{line}\n{body}"), 1)).compiled
-    assert shop.snapshot()
+    shop = used(define(step, f"{line}\n{body}"), 1)
+    assert shop.compiled and shop.snapshot()

@@ -49,16 +49,21 @@ def test_client_gets_that_cure_for_each_such_type(kind):
 
 
 def test_override_of_apply_sees_the_wording_that_it_may_have_stored():
-    body = "def apply(self, log):\n    try:\n        super().apply(log)\n    except Exception as error:\n        return str(error)"
+    body = (
+        "def apply(self, log):\n    try:\n        super().apply(log)\n"
+        "    except Exception as error:\n        return str(error)"
+    )
     assert "no snapshot keeps" in steps(served(define("self.recent = deque()", body)()), 1)[0]
 
 
 @pytest.mark.parametrize("wrap", [lambda fsm: fsm, Sessions], ids=["plain", "sessions"])
 def test_unsupported_factory_fails_the_start(wrap):
     kind = define(**BAD_FACTORY)
-    with pytest.raises(ConfigError, match="attribute rows .* factory of a defaultdict"):
-        with local_cluster(lambda: wrap(kind()), size=1):
-            pass
+    with (
+        pytest.raises(ConfigError, match="attribute rows .* factory of a defaultdict"),
+        local_cluster(lambda: wrap(kind()), size=1),
+    ):
+        pass
 
 
 def test_class_that_applies_and_stores_by_itself_starts_with_any_value():
