@@ -42,6 +42,16 @@ class _InMemory(Replicated):
         self.amounts[:] = [amount * factor for amount in self.amounts]
 
 
+class _WithRefunds(_InMemory):
+    def __init__(self) -> None:
+        super().__init__()
+        self.refunds: list[int] = []
+
+    @command
+    def refund(self, amount: int) -> None:
+        self.refunds.append(amount)
+
+
 class _InSqlite(SqliteFSM):
     # A rebuild of ``entries`` with foreign keys enabled would empty ``postings``.
     schema = """
@@ -72,12 +82,14 @@ class _InSqlite(SqliteFSM):
 def ledger_class(variant: Variant, release: int, is_broken: bool = False) -> Any:
     """Return the state machine of a release. Releases share no domain types, as if each were a process.
 
-    Release 0 is the original, release 1 adds a field to a result, and releases 2 and 3 add those class versions.
+    Release 0 is the original. Release 1 adds a field to a result and, in memory, an attribute and a command that
+    nobody calls. Releases 2 and 3 add those class versions.
 
     Args:
         is_broken: Whether the newest migration raises an exception after it has changed the state.
     """
-    ledger = _first_version(_InSqlite if variant.is_sqlite else _InMemory, has_note=release > 0)
+    storage = _InSqlite if variant.is_sqlite else _WithRefunds if release else _InMemory
+    ledger = _first_version(storage, has_note=release > 0)
     for version in range(2, release + 1):
         ledger = _next_version(ledger, version, variant, is_broken and version == release)
     return ledger

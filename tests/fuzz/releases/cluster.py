@@ -1,11 +1,14 @@
 """A simulated cluster in which an operator rolls out one release after another, and its clients."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any
 
+from pyraft.core.divergence.verification import _OTHER_SCHEMA
 from pyraft.errors import FSMFailedError, NotAppliedError, RaftError, RaftShutdownError
+from pyraft.raft import Raft
 from pyraft.store import Sessions, encode_call
 from pyraft.store._sessions.dispatch import class_versions
 from pyraft.testing.liveness.final import FinalChecks
@@ -65,6 +68,7 @@ class ReleaseCluster(ServiceCluster):
         self.variant = Variant(seed % 2 == 1, compatible_with, rng.random() < 0.5)
         self.release = 0
         self._installed: dict[str, Any] = {}  # The class with which each server starts, if not the original.
+        self._rollbacks = Random(f"{seed}/rollbacks")
         super().__init__(servers, seed, **options)
         self._operator = self.scheduler.spawn("operator", partial(self._roll_out, rng, seconds))
 
@@ -75,13 +79,47 @@ class ReleaseCluster(ServiceCluster):
         return repr(state_in(state, self.variant)).encode()
 
     def _roll_out(self, rng: Random, seconds: float) -> None:
+        if self._rollbacks.random() < 0.6:
+            self._go_back_and_forth(self._rollbacks, seconds / 3)
+            seconds -= seconds / 3
         steps = _draw_steps(rng, list(self.servers))
         for id, release, is_broken in steps:
             self.scheduler.sleep(rng.uniform(0.1, 1.6) * seconds / len(steps))
-            self.scheduler.record("deploy", id, release, "broken" if is_broken else "")
-            self.release = max(self.release, release)
-            self._installed[id] = ledger_class(self.variant, release, is_broken)
-            self.revive(id)
+            self._deploy(id, release, is_broken)
+
+    def _deploy(self, id: str, release: int, is_broken: bool = False) -> None:
+        self.scheduler.record("deploy", id, release, "broken" if is_broken else "")
+        self.release = max(self.release, release)
+        self._installed[id] = ledger_class(self.variant, release, is_broken)
+        self.revive(id)
+
+    def _go_back_and_forth(self, rng: Random, seconds: float) -> None:
+        """Deploy the harmless release 1 to some servers, and roll each of them back, in any order."""
+        ids = rng.choices(list(self.servers), k=rng.randint(1, 4)) * 2
+        upgraded: set[str] = set()
+        for id in rng.sample(ids, len(ids)):
+            self.scheduler.sleep(rng.uniform(0.1, 1.6) * seconds / len(ids))
+            if rng.random() < 0.7:  # As at a clean stop. Only a snapshot keeps the attribute of release 1.
+                self._ask(self.servers[id], lambda raft: raft.snapshot().result(_TIMEOUT))
+            upgraded ^= {id}
+            self._deploy(id, int(id in upgraded))
+        self.scheduler.sleep(seconds / len(ids))
+        if leader := self.current_leader():
+            self._ask(leader, self._check_comparable)
+
+    def _ask(self, server: SimServer, request: Callable[[Raft[Any]], object]) -> None:
+        def run(raft: Raft[Any]) -> None:
+            with suppress(RaftError, TimeoutError):
+                request(raft)
+
+        if server.is_serving:
+            task = self.scheduler.spawn(f"user-{server.id}-operator", partial(run, server.raft), server.group)
+            while not task.ended:
+                self.scheduler.sleep(0.05)
+
+    def _check_comparable(self, raft: Raft[Any]) -> None:
+        if _OTHER_SCHEMA in (unchecked := raft.verify_state(_TIMEOUT).result().unchecked).values():
+            self.checker.violate("diverged", f"the servers cannot be compared after a rollback: {unchecked}")
 
     def crash(self, server: SimServer | str, power_loss: bool = False) -> None:
         """Check that the server's release has not stopped it, and then kill it, as every restart does."""
@@ -89,6 +127,8 @@ class ReleaseCluster(ServiceCluster):
         failure = server.boot_error if server.raft is None else server.raft.failure
         if isinstance(failure, FSMFailedError):
             self.checker.violate("stopped", f"the release on {server.id} stopped it: {failure}")
+        if server.raft is not None and server.raft._node.context.fsm.refusal.is_active:
+            self.checker.violate("diverged", f"{server.id} refuses calls")
         super().crash(server, power_loss)
 
     def read_locally(self, server: SimServer) -> None:
