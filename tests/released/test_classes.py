@@ -71,6 +71,10 @@ class Cluster:
 
         def is_compared(each):
             views[each] = view = self.view(each)
+            # An attempt may miss a member that is starting, but may never find a difference.
+            assert view is None or (
+                len({*view["digests"]}) <= 1 and "different attributes" not in view["unchecked"]
+            )
             return view is not None and len(view["digests"]) == len(IDS)
 
         for each in IDS:
@@ -83,7 +87,14 @@ class Cluster:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("kind", "host"),
-    [("InMemory", "Server"), ("WithCache", "Raft.open"), ("InSqlite", "Server"), ("InSqlite", "Raft.open")],
+    [
+        ("InMemory", "Server"),
+        ("WithCache", "Raft.open"),
+        ("WithLookups", "Server"),
+        ("WithLookups", "Raft.open"),
+        ("InSqlite", "Server"),
+        ("InSqlite", "Raft.open"),
+    ],
 )
 def test_upgrade_under_writes_and_rollback(tmp_path, kind, host):
     old = code_of(PREVIOUS)

@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 import time
+from collections import defaultdict
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import count
@@ -54,6 +55,36 @@ class WithCache(InMemory):
     def place(self, order: Order) -> int:
         next(self.calls)
         return super().place(order)
+
+
+class WithLookups(InMemory):
+    """A class whose override of ``apply`` inserts keys through a query, which every release must keep."""
+
+    __transient__ = ("index", "indexed")
+    index, indexed = [], 0
+
+    def __init__(self):
+        super().__init__()
+        self.seen = defaultdict(int)
+
+    def apply(self, log):
+        self.look_up(log.index)
+        return super().apply(log)
+
+    @command
+    def place(self, order: Order) -> int:
+        self.marks.bits += b"%d" % len(self.seen)  # A digest ignores the keys themselves.
+        return super().place(order)
+
+    @query
+    def look_up(self, key: int) -> int:
+        return self.seen[key]
+
+    @query
+    def names(self) -> list:
+        self.index.extend(order.name for order in self.orders[self.indexed :])
+        self.indexed = len(self.orders)
+        return [order.name for order in self.orders]
 
 
 class InSqlite(SqliteFSM):
@@ -107,9 +138,11 @@ def main(kind, host, id, root, members):
         with suppress(RaftError):
             raft.read_index(5).result()
             raft.snapshot().exception(5)
+            names, verification = fsm.names(), raft.verify_state(5).result()
             view = {
-                "names": fsm.names(),
-                "digests": [*map(str, raft.verify_state(5).result().digests.values())],
+                "names": names,
+                "digests": [*map(str, verification.digests.values())],
+                "unchecked": " ".join(verification.unchecked.values()),
                 "version": server.fsm.cluster_version if host == "Server" else None,
             }
         print(json.dumps(view), flush=True)
