@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from pyraft import Replicated, Sessions, command
-from pyraft.store.domain import attribute_digests
+from pyraft.store.domain import attribute_digests, replicated
 from tests.support.class_releases import Shops
 
 ORDERS = "SML", "MLS", "LSM"
@@ -107,13 +107,14 @@ def test_large_state_has_no_second_round(monkeypatch):
         assert cluster.refusing() == ["n3"]
 
 
-def test_member_that_lags_delays_neither_the_caller_nor_the_second_round():
+def test_member_that_lags_delays_neither_the_caller_nor_the_second_round(monkeypatch):
     with shops(orders=["SML"] * 3) as cluster:
+        monkeypatch.setattr(replicated, "sort_dicts", lambda packed: cluster.scheduler.sleep(1.5) or packed)
         leader = cluster.leader()
         wrong, slow = (server for server in cluster.servers.values() if server is not leader)
         wrong.fsm.price, slow.fsm_delay = 6, 60
         cluster.sell()
         began = cluster.now
         assert [*cluster.verify(4.0).unchecked] == [slow.id] and cluster.now - began <= 4.0
-        cluster.run(1)
+        cluster.run(2)
         assert wrong.raft._node.context.fsm.refusal.is_active
