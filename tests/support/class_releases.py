@@ -11,10 +11,10 @@ class Shops(SimCluster):
 
     _has_builtin_fsm = _has_mixed_code = True
 
-    def __init__(self, *kinds, wrap=lambda fsm: fsm):
+    def __init__(self, *kinds, wrap=lambda fsm: fsm, seed=1):
         self._kinds, self._wrap = dict(zip(("n1", "n2", "n3"), kinds, strict=True)), wrap
         self._sale = encode_call(type(kinds[0]()).sell)
-        super().__init__(3, 1, kinds[0], QUICK)
+        super().__init__(3, seed, kinds[0], QUICK)
         self.checker.expects_divergence = True
         self._error_log.emit = lambda *_: None
         self.sell()
@@ -26,9 +26,10 @@ class Shops(SimCluster):
         self.apply(self._sale)
         self.run(0.5)
 
-    def deploy(self, id, kind):
-        """Restart a member from a snapshot, as after a clean stop, and then write."""
-        self.servers[id].raft.snapshot().exception(5)
+    def deploy(self, id, kind, is_clean=True):
+        """Restart a member, and then write. A clean stop takes a snapshot."""
+        if is_clean:
+            self.servers[id].raft.snapshot().exception(5)
         self._kinds[id] = kind
         self.restart(id)
         self.sell()

@@ -1,6 +1,7 @@
 """A release adds an attribute to a ``Replicated`` class, and is rolled back."""
 
 from functools import wraps
+from random import Random
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -90,6 +91,22 @@ def test_rolled_back_member_equals_those_that_never_had_the_attribute(first):
             cluster.deploy(id, with_refunds(plain))
             cluster.deploy(id, first)
             assert_all_equal(cluster)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_rollbacks_without_a_manifest(seed):
+    """The releases workload lacks this case, because its clusters have ``Sessions``."""
+    rng, kinds, upgraded = Random(seed), (Shop, with_refunds(Shop)), set()
+    with Shops(Shop, Shop, Shop, seed=seed) as cluster:
+        cluster.checker.expects_divergence = False
+        ids = rng.choices([*cluster.servers], k=rng.randint(1, 3)) * 2
+        for id in rng.sample(ids, len(ids)):
+            if rng.random() < 0.7:  # The restart interrupts this verification, at any of its steps.
+                cluster.leader().raft.verify_state(1.0).add_done_callback(lambda done: done.exception())
+                cluster.run(rng.uniform(0, 0.02))
+            upgraded ^= {id}
+            cluster.deploy(id, kinds[id in upgraded], is_clean=rng.random() < 0.7)
+        assert_all_equal(cluster)
 
 
 def test_added_statistic_fails_at_the_first_member_even_after_an_earlier_rollback():
