@@ -33,8 +33,8 @@ VERDICTS = Suite(
         (
             "restart-ends-a-verdict-on-snapshots",
             "core/divergence/judgment.py",
-            " and _has_right_outcomes(node, verdict):",
-            ":",
+            " and _has_right_outcomes(node, verdict),",
+            ",",
         ),
         (
             "read-precedes-the-verdict",
@@ -71,8 +71,8 @@ TIES = Suite(
         (
             "chosen-member-keeps-its-lost-tie",
             "core/divergence/judgment.py",
-            "if is_chosen and refusal.has_lost_tie:",
-            "if False:",
+            "CLEARED if verdict is not None and verdict.is_tie else",
+            "CLEARED if False else",
         ),
         (
             "loser-completes-no-majority",

@@ -4,7 +4,14 @@ import pytest
 
 from pyraft import Configuration
 from pyraft.core.apply.record.states import StateHash
-from pyraft.core.divergence.judgment import Comparison, choose_member, judge
+from pyraft.core.divergence.judgment import (
+    Comparison,
+    Judgment,
+    Member,
+    apply_comparison,
+    choose_member,
+    judge,
+)
 from pyraft.core.state.verdict import Verdict
 from pyraft.status import Divergence, Verification
 from pyraft.testing import SimCluster
@@ -31,7 +38,9 @@ def test_an_equal_state_clears_a_member_with_a_witness_in_a_quorum_or_if_all_agr
         unchecked = {id: "down" for id in IDS if id not in equal}
         result = Verification(9, dict.fromkeys(equal, "same"), unchecked)
 
-        judge(node, Comparison(result, witnesses, is_by_snapshot=False), StateHash(9, 0, "", "same"))
+        apply_comparison(
+            node, Comparison(result, witnesses, is_by_snapshot=False), StateHash(9, 0, "", "same")
+        )
 
         assert node.fsm.refusal.is_active != is_cleared
 
@@ -44,7 +53,7 @@ def test_sharing_the_chosen_state_ends_only_the_refusal_after_a_lost_tie(is_tie)
         digests = dict(zip(IDS, "aabbc", strict=True))
         result = Verification(9, digests, {}, Divergence("state", tuple(IDS), False, 1, 9))
 
-        judge(node, Comparison(result, IDS[1:], False, chosen="n2"), StateHash(9, 0, "", "a"))
+        apply_comparison(node, Comparison(result, IDS[1:], False, chosen="n2"), StateHash(9, 0, "", "a"))
 
         assert node.fsm.refusal.is_active != is_tie
 
@@ -78,6 +87,22 @@ def test_only_a_differing_digest_of_its_own_convicts_a_member(odd, is_by_snapsho
         digests = dict.fromkeys(IDS, "a") | {odd: "b"}
         result = Verification(9, digests, {}, Divergence("state", (odd,), True, 1, 9))
 
-        judge(node, Comparison(result, [], is_by_snapshot, chosen="n2"), StateHash(9, 0, "", digests["n1"]))
+        apply_comparison(
+            node, Comparison(result, [], is_by_snapshot, chosen="n2"), StateHash(9, 0, "", digests["n1"])
+        )
 
         assert node.fsm.refusal.is_active == is_convicted
+
+
+@pytest.mark.parametrize(
+    ("digests", "differing"), [("abb", ("n1",)), ("abc", ("n1", "n2", "n3"))], ids=["majority", "tie"]
+)
+def test_a_preliminary_comparison_convicts_nobody(digests, differing):
+    member = Member("n1", Configuration.of_voters({id: f"{id}:1" for id in IDS[:3]}), None, None, False, True)
+    divergence = Divergence("state", differing, len(differing) == 1, 1, 9)
+    final = Comparison(
+        Verification(9, dict(zip(IDS[:3], digests, strict=True)), {}, divergence), IDS[:3], False, "n2"
+    )
+
+    assert judge(final, member).is_tie == (not divergence.has_majority)
+    assert judge(final._replace(is_preliminary=True), member) is Judgment.UNDECIDED
