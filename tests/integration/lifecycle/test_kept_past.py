@@ -131,3 +131,12 @@ def test_report_needs_no_cluster_version(version):
     steps(shop, 1)
     shop.digest()
     assert len(capabilities_of(shop).problems()) == 1
+
+
+def test_stop_for_an_unsupported_value_links_to_the_supported_types(tmp_path):
+    with serve(tmp_path, (kind := define(**UNSTORABLE["init"]))()) as raft:
+        with pytest.raises(RaftError):
+            step(raft, kind)
+        text = str(eventually(lambda: raft.failure, "the member stops"))
+    assert "attribute rows" in text and "does not fit" not in text
+    assert text.endswith("replicate-a-class.md#supported-types")
