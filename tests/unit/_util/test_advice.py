@@ -18,7 +18,7 @@ from pyraft.core.rules.bootstrap import PeerInfo, describe_mismatch, describe_no
 from pyraft.core.rules.membership import Change, MembershipChange
 from pyraft.core.state.problems import describe_peer_error, outgrown_warnings, startup_warnings
 from pyraft.errors import TransportError
-from pyraft.server.server import _listen
+from pyraft.server import client_port
 from pyraft.transport import GrpcTransport, TcpTransport
 from pyraft.transport._tcp.connection import listen
 from tests.support.nodes import server
@@ -164,7 +164,7 @@ def test_only_a_port_in_use_is_blamed_on_another_process(port):
         address = f"{host}:{number}"
         with pytest.raises(TransportError) as raised:
             if port == "client":
-                _listen(host, number, address).close()
+                client_port.listen(host, number, address).close()
             else:
                 (TcpTransport if port == "tcp" else GrpcTransport)(address, tls=False).close()
         return str(raised.value)

@@ -140,7 +140,7 @@ class Samples:
         elif kind.__module__ in self._modules:
             with suppress(AttributeError):
                 yield from dict.items(object.__getattribute__(value, "__dict__"))
-            for name, slot in vars(kind).items():
+            for name, slot in vars(kind).copy().items():
                 if type(slot) is MemberDescriptorType:
                     with suppress(AttributeError):  # The slot is empty.
                         yield name, slot.__get__(value)
