@@ -4,6 +4,7 @@ The leader's process sends one command at a time, with random pauses of 10 ms on
 """
 
 import json
+import os
 import random
 import sys
 import time
@@ -12,60 +13,59 @@ from pathlib import Path
 from statistics import median
 from typing import BinaryIO
 
-from pyraft import FSM, FSMSnapshot, Log, Raft, SnapshotSink
+from pyraft import FSM, Log, Raft, Records
 
 from .control import serve_requests
 from .members import running
+from .processes import process_metrics
 
 COUNT = 1_000_000
-EVENTS = "idle snapshot", "snapshot", "verification"
+EVENTS = "snapshot", "idle snapshot", "verification"
+KINDS: dict[str, Callable[..., object]] = {
+    "tuples": lambda **fields: (*fields.values(),),
+    "frozendicts": frozendict,
+}
 _TIMEOUT = 120.0
 
-_Records = dict[str, tuple[str, int, str]]
 
-
-class RecordsSnapshot(FSMSnapshot):
-    def __init__(self, records: _Records) -> None:
-        self.records = records
-
-    def persist(self, sink: SnapshotSink) -> None:
-        for item in self.records.items():
-            sink.write(json.dumps(item).encode() + b"\n")
-
-
-class Records(FSM):
-    """Each command names a range of records to replace."""
+class Users(FSM):
+    """Each command names a kind of record, and a range of records to replace."""
 
     def __init__(self) -> None:
-        self.records: _Records = {}
+        self.users: dict[str, object] = {}
 
     def apply(self, log: Log) -> None:
-        for number in range(*json.loads(log.data)):
-            self.records[f"user-{number}"] = f"name {number}", log.index, f"user-{number}@example.com"
+        kind, *bounds = json.loads(log.data)
+        for n in range(*bounds):
+            self.users[f"user-{n}"] = KINDS[kind](
+                name=f"name {n}", since=log.index, mail=f"user-{n}@example.com"
+            )
 
-    def snapshot(self) -> FSMSnapshot:
-        return RecordsSnapshot(self.records.copy())
+    def snapshot(self) -> Records:
+        return Records(self)
 
     digest = snapshot
 
     def restore(self, source: BinaryIO) -> None:
-        self.records = {key: tuple(record) for key, record in map(json.loads, source)}
+        Records.restore(self, source)
 
 
 class RequestHandler:
-    def __init__(self, raft: Raft[Records]) -> None:
-        self._raft = raft
+    def __init__(self, raft: Raft[Users]) -> None:
+        self._raft, self._kind = raft, ""
+        self._memory: list[float] = []
         self._rng = random.Random(1)
 
     def leader(self) -> str:
         return self._raft.wait_for_leader(_TIMEOUT).id
 
-    def write(self, count: int) -> None:
+    def write(self, kind: str, count: int) -> None:
         for first in range(0, count, 5000):
-            command = json.dumps([first, min(first + 5000, count)]).encode()
+            command = json.dumps([kind, first, min(first + 5000, count)]).encode()
             self._raft.apply(command, _TIMEOUT, forward=True).result()
 
-    def measure(self, event: str) -> list[str]:
+    def measure(self, kind: str, event: str) -> list[str]:
+        self._kind, self._memory = kind, []
         raft, quiet_until = self._raft, time.monotonic() + 1
         quiet = median(self._latencies(lambda: time.monotonic() > quiet_until))
         term, started = raft.term, time.monotonic()
@@ -78,34 +78,36 @@ class RequestHandler:
             if latencies
             else []
         )
-        return [duration, *(times or [""] * 3), str(raft.term - term)]
+        growth = f"{max(self._memory) / max(self._memory[0], 1) - 1:.0%}" if latencies else ""
+        return [duration, *(times or [""] * 3), str(raft.term - term), growth]
 
     def _latencies(self, is_over: Callable[[], bool]) -> list[float]:
         latencies: list[float] = []
         while not latencies or not is_over():
             started = time.monotonic()
-            self.write(1)
+            self.write(self._kind, 1)
             latencies.append(time.monotonic() - started)
+            self._memory.append(process_metrics(os.getpid()).get("rss_anon_bytes", 0.0))
             time.sleep(self._rng.expovariate(100))
         return latencies
 
 
 def run(folder: Path, addresses: list[str], scale: float) -> None:
-    """Print a table with one row for each event."""
-    print("| State | Event | Duration | Quiet median | Median | Slowest | Elections |\n" + "|---" * 7 + "|")
-    commands = [
-        [sys.executable, "-m", "benchmarks.records", str(folder), f"n{n}", *addresses] for n in range(3)
-    ]
-    with running(folder, commands) as members:
-        members[0].call("write", count=int(COUNT * scale))
-        for event in EVENTS:
-            leader = members[int(members[0].call("leader")[1:])]
-            print(f"| records | {event} | {' | '.join(leader.call('measure', event=event))} |", flush=True)
+    """Print a table with one row for each kind of record and each event."""
+    print("| Records | Event | Duration | Quiet median | Median | Slowest | Elections | More memory |")
+    print("|---" * 8 + "|")
+    for kind in KINDS:
+        command = [sys.executable, "-m", "benchmarks.records", str(folder / kind)]
+        with running(folder, [[*command, f"n{n}", *addresses] for n in range(3)]) as members:
+            members[0].call("write", kind=kind, count=int(COUNT * scale))
+            for event in EVENTS:
+                cells = members[int(members[0].call("leader")[1:])].call("measure", kind=kind, event=event)
+                print(f"| {kind} | {event} | {' | '.join(cells)} |", flush=True)
 
 
 def _serve(folder: str, id: str, *addresses: str) -> None:
     members = {f"n{number}": address for number, address in enumerate(addresses)}
-    with Raft.open(Path(folder, id), id=id, address=members[id], fsm=Records(), bootstrap=members) as raft:
+    with Raft.open(Path(folder, id), id=id, address=members[id], fsm=Users(), bootstrap=members) as raft:
         serve_requests(RequestHandler(raft))
 
 

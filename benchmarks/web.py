@@ -24,6 +24,7 @@ from .subjects import CHECKOUT
 from .tables import markdown
 
 HOME = Path(__file__).parent / "results"
+TOKEN = "0123456789abcdef" * 3
 
 
 class Case(NamedTuple):
@@ -66,7 +67,8 @@ def send_requests(address: str, case: Case, seconds: float, rng: Random) -> list
             while idle and due < end and due <= (now := time.monotonic()):
                 connection = idle.popleft()
                 waiting[connection] = due if case.rate else now, bytearray()
-                connection.sendall(f"GET /run/{routes[connection]} HTTP/1.1\r\nHost: web\r\n\r\n".encode())
+                headers = f"Host: web\r\nAuthorization: Bearer {TOKEN}\r\n"
+                connection.sendall(f"GET /run/{routes[connection]} HTTP/1.1\r\n{headers}\r\n".encode())
                 due = due + rng.expovariate(case.rate) if case.rate else now
             pause = max(due - time.monotonic(), 0) if idle and due < end else inf
             ready = select.select(waiting, [], [], min(pause, REQUEST_TIMEOUT))[0]

@@ -29,4 +29,4 @@ def test_a_tiny_run_of_records_reports_each_event(tmp_path, capsys):
     records.run(tmp_path, free_addresses(3), 0.0001)
 
     rows = [line.split(" | ") for line in capsys.readouterr().out.splitlines()[2:]]
-    assert [row[1] for row in rows if row[2].endswith(" s")] == list(records.EVENTS)
+    assert [row[1] for row in rows if row[2].endswith(" s")] == [*records.EVENTS] * len(records.KINDS)
