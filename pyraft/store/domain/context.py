@@ -16,8 +16,8 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 class CommandContext:
     """The time and the random values of the running command, as returned by ``command_context``.
 
-    They are the same on every member and on every replay of the log. Anyone who can read the log can compute
-    the random values, so do not use them as secrets.
+    They are the same on every member and on every replay of the log. The random values are computed from the
+    command, its time and its place in the log, which can be guessed, so do not use them as secrets.
     """
 
     def __init__(self, log: Log, clock: int = 0) -> None:

@@ -91,8 +91,8 @@ KEY_VALUE_STORE = Suite(
         ),
         (
             "raw-state-parsed-as-sessions",
-            "store/_sessions/snapshot.py",
-            "self._sink.write(self._empty_table + first if first.startswith(MAGIC) else first)",
+            "_fsm/prefixes.py",
+            "self._sink.write(self._prefix + first if first.startswith(self._mark) else first)",
             "self._sink.write(first)",
         ),
         (
