@@ -1,6 +1,5 @@
 """Passes every message to the checkers that depend on it."""
 
-from collections.abc import Callable
 from typing import Protocol
 
 from ...messages import (
@@ -16,7 +15,7 @@ from ..sim.server import SimServer
 from .coverage import CoverageObserver
 from .disk import DiskChecker
 from .membership import ForeignLogChecker
-from .state import ClusterView, Observations, ObservedCluster
+from .state import Checker, Observations
 from .timing import Timekeeper
 
 
@@ -29,23 +28,11 @@ class _Checkers(Observations, Protocol):
     disks: DiskChecker
 
 
-class MessageObserver:
+class MessageObserver(Checker[_Checkers]):
     """Records what each request and response shows about its sender.
 
     The project's own tests use a subclass that also compares each message with its sender's disk.
     """
-
-    def __init__(
-        self,
-        checker: _Checkers,
-        cluster: ClusterView,
-        observed: ObservedCluster,
-        on_violation: Callable[[str, str], None],
-    ) -> None:
-        self._checker = checker
-        self._cluster = cluster
-        self._observed = observed
-        self._on_violation = on_violation
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
         """Record an outgoing request."""
