@@ -1,6 +1,7 @@
 """RPCs over the simulated network: unary calls, append pipelines and snapshot transfers."""
 
 import zlib
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -268,6 +269,37 @@ class OrderedChannel:
         self._on_break()
 
 
+class _Stream(ABC):
+    """A connection between two servers, with an ordered channel in each direction."""
+
+    def __init__(self, source: TransportView, peer: Server) -> None:
+        self.src = source.local_address
+        self.dst = peer.address
+        self._source = source
+        self._network = source.network
+        self._forward = OrderedChannel(source.network, self.src, self.dst, self._on_message_lost)
+        self._reverse = OrderedChannel(source.network, self.dst, self.src, self._on_message_lost)
+        # The transport that received the first message. Like a connection, the stream stays bound to it.
+        self._target: TransportView | None = None
+
+    def kill(self) -> None:
+        """Drop all further messages, without notifying either end."""
+        self._forward.is_broken = self._reverse.is_broken = True
+
+    def _receiver_runtime(self) -> SimRuntime | None:
+        serving = self._network.serving(self.dst)
+        if self._target is None:
+            self._target = serving
+        return serving.runtime if serving is not None and serving is self._target else None
+
+    def _sender_runtime(self) -> SimRuntime | None:
+        runtime = self._source.runtime
+        return None if runtime.group.dead else runtime
+
+    @abstractmethod
+    def _on_message_lost(self) -> None: ...
+
+
 class ResponseSlot:
     """A placeholder that keeps a pipelined request's response in order."""
 
@@ -277,7 +309,7 @@ class ResponseSlot:
         self.response: RpcResult | None = None
 
 
-class SimPipeline(AppendPipeline):
+class SimPipeline(_Stream, AppendPipeline):
     """A stream of AppendEntries requests whose responses arrive in request order."""
 
     def __init__(
@@ -287,17 +319,10 @@ class SimPipeline(AppendPipeline):
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
     ) -> None:
-        self._source = source
-        self.dst = peer.address
+        super().__init__(source, peer)
         self._peer = peer
         self._on_reply = on_reply
         self._on_error = on_error
-        self._network = source.network
-        src, dst = source.local_address, peer.address
-        self._forward = OrderedChannel(source.network, src, dst, self._on_message_lost)
-        self._reverse = OrderedChannel(source.network, dst, src, self._on_message_lost)
-        # The transport that received the first message. Like a connection, the stream stays bound to it.
-        self._target: TransportView | None = None
         self._slots: deque[ResponseSlot] = deque()  # the receiver's pending requests, in arrival order
         self._observers: deque[ResponseObserver] = deque()  # one for each unanswered request
         self._ended = False
@@ -324,10 +349,6 @@ class SimPipeline(AppendPipeline):
         self._source.runtime.enter()
         self._end()
 
-    def kill(self) -> None:
-        """Drop all further messages, without notifying either end."""
-        self._forward.is_broken = self._reverse.is_broken = True
-
     def fail(self, reason: str) -> None:
         """Report to the sender that the stream has failed. Safe to call between steps."""
         if self._failure or self._ended:
@@ -338,14 +359,6 @@ class SimPipeline(AppendPipeline):
             runtime.scheduler.spawn(
                 f"net-{self._source.local_address}-broken", self._report, runtime.group, is_internal=True
             )
-
-    def _receiver_runtime(self) -> SimRuntime | None:
-        serving = self._network.serving(self._peer.address)
-        if self._target is None:
-            self._target = serving
-        if serving is None or serving is not self._target:
-            return None
-        return serving.runtime
 
     def _respond(self, slot: ResponseSlot, request: Request, result: RpcResult) -> None:
         scheduler = self._network.scheduler
@@ -362,10 +375,6 @@ class SimPipeline(AppendPipeline):
             work = partial(self._on_response, is_error, payload)
             self._reverse.send(payload, self._sender_runtime, self._network.track_delivery(ready, work))
         scheduler.switch()
-
-    def _sender_runtime(self) -> SimRuntime | None:
-        runtime = self._source.runtime
-        return None if runtime.group.dead else runtime
 
     def _on_response(self, is_error: bool, payload: bytes) -> None:
         result = decode_result(self._network, PIPELINE.decode_response, is_error, payload)
@@ -400,22 +409,15 @@ class SimPipeline(AppendPipeline):
         return f"pipeline to {self._peer.id} at {self._peer.address}: {reason}"
 
 
-class SimSnapshotStream:
+class SimSnapshotStream(_Stream):
     """A snapshot transfer. Chunks flow to the receiver; flow-control credits and the response flow back."""
 
     def __init__(
         self, source: TransportView, peer: Server, request: InstallSnapshotRequest, sender: SnapshotSender
     ) -> None:
-        self.src = source.local_address
-        self.dst = peer.address
-        self._source = source
-        self._network = source.network
+        super().__init__(source, peer)
         self._request = request
         self._sender = sender
-        self._forward = OrderedChannel(source.network, self.src, self.dst, self._on_message_lost)
-        self._reverse = OrderedChannel(source.network, self.dst, self.src, self._on_message_lost)
-        # The transport that received the first message. Like a connection, the stream stays bound to it.
-        self._target: TransportView | None = None
         self._receiver: SnapshotReceiver | None = None
         self._dead_since: float | None = None
         self._observe: ResponseObserver = None
@@ -465,10 +467,6 @@ class SimSnapshotStream:
     def _is_reachable(self) -> bool:
         src, dst, network = self.src, self.dst, self._network
         return network.reachable(src, dst) and network.reachable(dst, src)
-
-    def kill(self) -> None:
-        """Drop all further messages, without notifying either end."""
-        self._forward.is_broken = self._reverse.is_broken = True
 
     def break_at_sender(self, reason: str) -> None:
         """Report to the sender that the stream has failed. Safe to call between steps."""
@@ -551,16 +549,6 @@ class SimSnapshotStream:
         self._reverse.send(b"", self._sender_runtime, self._sender.grant_credit)
 
     # -- both sides ------------------------------------------------------------------------------
-
-    def _receiver_runtime(self) -> SimRuntime | None:
-        serving = self._network.serving(self.dst)
-        if self._target is None:
-            self._target = serving
-        return serving.runtime if serving is not None and serving is self._target else None
-
-    def _sender_runtime(self) -> SimRuntime | None:
-        runtime = self._source.runtime
-        return None if runtime.group.dead else runtime
 
     def _on_message_lost(self) -> None:
         for report_break in (self.break_at_sender, self.break_at_receiver):
