@@ -12,11 +12,13 @@ from pyraft.testing.sim.determinism import SIMULATOR_PREFIXES
 from .checkers.messages import MessageChecker
 from .checkers.timing import TimingChecker
 from .liveness.final import ThoroughChecks
+from .network import ScriptedNetwork
 
 SIMULATOR_PREFIXES.append(f"{__name__}.")
 SITUATIONS["leader lost for good"] = (
     "a leader failed permanently after the faults ended, and the others had to continue"
 )
 SimCluster._checks_class = ThoroughChecks
+SimCluster._network_class = ScriptedNetwork
 InvariantChecker.timing_class = TimingChecker
 InvariantChecker.messages_class = MessageChecker

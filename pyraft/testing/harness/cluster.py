@@ -57,6 +57,7 @@ class BaseCluster:
     _has_builtin_fsm = False  # Set by subclasses whose state machine keeps nothing in a threading.local.
     _has_mixed_code = False  # Set if the servers run releases that may encode equal results differently.
     _is_short = False  # Whether ``check`` omits the checks that add load and further failures.
+    _network_class = SimNetwork  # The project's own tests put a subclass here.
     store_class: type[MinimalSimStore] = SimStore
 
     def __init__(
@@ -77,7 +78,7 @@ class BaseCluster:
         # A workload may replace this method later, to accept the errors that it provokes.
         self._error_log = ErrorLog(self.scheduler, lambda *error: self.checker.logged_error(*error))
         self._error_log.install()
-        self.network = SimNetwork(self.scheduler, [self.checker])
+        self.network = self._network_class(self.scheduler, [self.checker])
         self.world = SimRuntime(self.scheduler)
         self.history: list[Operation] = []
         self.config = config or Config()

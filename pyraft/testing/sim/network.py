@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
-from math import inf
 from typing import Any, BinaryIO, Protocol
 
 from ...configuration import Server
@@ -73,6 +72,8 @@ class NetworkConditions:
 class SimNetwork:
     """The network that connects the transports of the simulated servers.
 
+    The project's own tests use a subclass that also loses, delays and holds back chosen messages.
+
     Attributes:
         conditions: The latency and reliability of all links.
         counts: Counters of messages that were sent, lost, duplicated and so on. "again" counts the calls to
@@ -82,11 +83,7 @@ class SimNetwork:
         journal: An optional observer of message deliveries.
         call_filter: An optional function that makes each unary RPC on the caller's thread, and may fail it. It
             receives the request and a function that sends it.
-        on_send: An optional observer of each request, with its destination. It returns an observer of the
-            response's arrival.
         on_receive: An optional observer of each request that reaches a server, with its source and destination.
-        on_withheld: An optional function that gets each message outside a stream that ``delay_next`` loses, as its
-            source, its destination and a function that delivers it after all.
         is_tampered_with: Whether a fault is losing or delaying chosen messages, so that no link is healthy.
         has_proxies: Whether the servers only advertise their addresses, and so check for a duplicate ID.
     """
@@ -108,21 +105,16 @@ class SimNetwork:
         self.watchers = list(watchers)
         self.journal: NetworkJournal | None = None
         self.call_filter: Callable[[Request, Callable[[], Response]], Response] | None = None
-        self.on_send: Callable[[str, AnyRequest], ResponseObserver] | None = None
         self.on_receive: Callable[[str, str, AnyRequest], object] | None = None
-        self.on_withheld: Callable[[str, str, Callable[[], None]], None] | None = None
         self.is_tampered_with = False
         self.has_proxies = False
         # Given the sender, an address and the request (None for a pipeline), returns where the address leads.
         self._resolve: Callable[[str, str, AnyRequest | None], str] | None = None
-        self._held: dict[tuple[str, str], list[Callable[[], None]]] = {}
-        self._next_delay: dict[tuple[str, str], float] = {}
         self._random: random.Random = scheduler.random("network")
         self._transports: dict[str, SimTransport] = {}
         self._group_by_address: dict[str, int] = {}
         self._one_way: list[tuple[str, str]] = []
         self._slow: dict[tuple[str, str], float] = {}
-        self._max_bytes: dict[tuple[str, str | None], int] = {}
         self._cuts: dict[object, frozenset[tuple[str, str]]] = {}
         self._decoded: dict[tuple[Callable[[bytes], Any], bytes], Any] = {}
         self._epoch = 0  # Incremented by lose_all(). Messages sent in an earlier epoch are dropped.
@@ -170,45 +162,11 @@ class SimNetwork:
         """Delay messages from ``src`` to ``dst`` by an extra ``seconds``. Pass 0 to remove the delay."""
         self._slow[src, dst] = seconds
 
-    def delay_next(self, src: str, dst: str, seconds: float) -> None:
-        """Delay the message that a watcher is being told about. An infinite delay loses it."""
-        self._next_delay[src, dst] = seconds
-
-    def hold_back(self, src: str, dst: str) -> None:
-        """Keep the messages from ``src`` to ``dst`` until ``release`` or ``heal``. Streams stay intact."""
-        self._held.setdefault((src, dst), [])
-
-    def release(self, dst: str | None = None) -> None:
-        """Deliver the held messages to ``dst``, or to all, in order. Later ones are held back again."""
-        for link, arrivals in self._held.items():
-            if dst not in (None, link[1]):
-                continue
-            for arrive in arrivals:
-                self.scheduler.call_at(self.scheduler.time, arrive)
-            arrivals.clear()
-
-    def deliver(self, src: str, dst: str, arrive: Callable[[], None]) -> None:
-        """Call ``arrive`` for a message that has crossed its link, unless it is held back."""
-        if (src, dst) in self._held:
-            self._held[src, dst].append(arrive)
-        else:
-            arrive()
-
-    def drop_large(self, src: str, max_bytes: int, dst: str | None = None) -> None:
-        """Drop the messages from ``src``, to ``dst`` or to all, that exceed ``max_bytes``, as a wrong MTU does."""
-        self._max_bytes[src, dst] = max_bytes
-
-    def _size_limit(self, src: str, dst: str) -> float:
-        return self._max_bytes.get((src, dst), self._max_bytes.get((src, None), inf))
-
     def heal(self) -> None:
-        """Remove all partitions, blocks, cuts, size limits and link delays. ``conditions`` is unchanged."""
-        self.release()
-        self._held = {}
+        """Remove all partitions, blocks, cuts and link delays. ``conditions`` is unchanged."""
         self._group_by_address = {}
         self._one_way = []
         self._slow = {}
-        self._max_bytes = {}
         self._cuts = {}
 
     def reachable(self, src: str, dst: str) -> bool:
@@ -220,14 +178,6 @@ class SimNetwork:
         if self._cuts and any([link in links for links in self._cuts.values()]):
             return False
         return link not in self._one_way
-
-    def is_link_healthy(self, src: str, dst: str) -> bool:
-        """Return whether the link from ``src`` to ``dst`` is open and has no extra delay or size limit."""
-        if self.is_tampered_with:
-            return False
-        return (
-            not self._slow.get((src, dst)) and self._size_limit(src, dst) == inf and self.reachable(src, dst)
-        )
 
     def refuse(self, src: str, dst: str) -> None:
         """Make ``src`` see a reset from ``dst`` and then a refused connection, although ``dst`` may be running."""
@@ -270,10 +220,10 @@ class SimNetwork:
         self._transports[transport.local_address] = transport
 
     def announce(self, src: str, dst: str, request: AnyRequest) -> ResponseObserver:
-        """Tell the observers of a request that is being sent, and return the one that awaits its response."""
+        """Tell the watchers of a request that is being sent. A subclass may return an observer of its response."""
         for watcher in self.watchers:
             watcher.request_sent(src, dst, request)
-        return None if self.on_send is None else self.on_send(dst, request)
+        return None
 
     def owns_address(self, transport: SimTransport) -> bool:
         """Return whether ``transport`` still owns its address, rather than a later incarnation."""
@@ -305,12 +255,7 @@ class SimNetwork:
         """Draw the delay of a message of ``size`` bytes on a link, or return None if it is lost."""
         conditions, rng = self.conditions, self._random
         self.counts["sent"] += 1
-        extra = self._next_delay.pop((src, dst), 0.0)
-        if (
-            extra == inf
-            or (self._max_bytes and size > self._size_limit(src, dst))
-            or (conditions.loss and rng.random() < conditions.loss)
-        ):
+        if conditions.loss and rng.random() < conditions.loss:
             self.counts["lost"] += 1
             return None
         seconds = (
@@ -319,7 +264,7 @@ class SimNetwork:
         if conditions.lateness and rng.random() < conditions.lateness:
             self.counts["late"] += 1
             seconds += rng.random() * conditions.late_by
-        return seconds + extra
+        return seconds
 
     def decode_cached[T](self, decode: Callable[[bytes], T], payload: bytes) -> T:
         """Return ``decode(payload)``, using a cache because heartbeats and responses repeat often."""
@@ -345,10 +290,6 @@ class SimNetwork:
         """Send a message that is not part of a stream. It may be lost, duplicated or reordered."""
         scheduler = self.scheduler
         scheduler.mix(zlib.crc32(payload))
-        if payload:  # A refusal of a connection is never held back, so that it can hasten an election.
-            arrive = partial(self.deliver, src, dst, arrive)
-        if self.on_withheld is not None and self._next_delay.get((src, dst)) == inf:
-            self.on_withheld(src, dst, partial(self._arrive, self._epoch, src, dst, arrive))
         copies = 1
         if (
             may_duplicate
@@ -363,6 +304,10 @@ class SimNetwork:
                 scheduler.call_at(
                     scheduler.time + seconds, partial(self._arrive, self._epoch, src, dst, arrive)
                 )
+
+    def deliver(self, src: str, dst: str, arrive: Callable[[], None]) -> None:
+        """Call ``arrive`` for a message that has crossed its link. A subclass may hold the message back."""
+        arrive()
 
     def _arrive(self, epoch: int, src: str, dst: str, arrive: Callable[[], None]) -> None:
         # Reachability is checked on arrival, so that a partition also drops in-flight messages.

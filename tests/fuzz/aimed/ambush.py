@@ -20,6 +20,7 @@ from pyraft.testing.faults.restore import draw_state, restore
 from pyraft.testing.faults.targeted import FaultScript, _others
 
 from ..liveness.lasting import SLOW_FAULTS, inject
+from ..network import scripted_network
 from .base import AimedFault
 from .false_start import false_start
 from .triggers import MESSAGE_KINDS, Rule, Triggers
@@ -214,7 +215,7 @@ class Ambush(AimedFault):
             change = rng.choice([requests.write, requests.write, self._transfer])
         cluster.scheduler.record("hold back", [source.id for source in sources], caller.id)
         for source in sources:
-            cluster.network.hold_back(source.address, caller.address)
+            scripted_network(cluster).hold_back(source.address, caller.address)
         if rng.random() < 0.85:  # The round is given up, and the next one may go to other peers.
             cluster.scheduler.sleep(1.2 * _ROUND_TRIPS)
             bait(server)
@@ -224,7 +225,7 @@ class Ambush(AimedFault):
             cluster.scheduler.sleep(rng.choice([0.003, _ROUND_TRIPS / 2]))
             bait(server)
             cluster.scheduler.sleep(rng.choice([0.0001, 0.002]))
-            cluster.network.release(caller.address)
+            scripted_network(cluster).release(caller.address)
 
     def _force_retry(self, server: SimServer) -> None:
         """Withhold a request or its response, and break the connection before or after a change of the leader.
@@ -334,7 +335,7 @@ class Ambush(AimedFault):
         cluster, rng, leader = self._cluster, self._rng, self._leader()
         followers = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         for follower in followers[:-1]:
-            cluster.network.hold_back(follower.address, leader.address)
+            scripted_network(cluster).hold_back(follower.address, leader.address)
             self._requests.write(leader, count=1)
             for reader in (leader, followers[-1]):
                 self._requests.read(reader)
@@ -567,7 +568,7 @@ class Ambush(AimedFault):
     def _silence(self, leader: SimServer) -> None:
         """Depose the leader by holding its messages back. A loss would break the streams that owe it a response."""
         for other in _others(self._cluster, leader):
-            self._cluster.network.hold_back(leader.address, other.address)
+            scripted_network(self._cluster).hold_back(leader.address, other.address)
         self._change_leader(self._refuse, leader, 2.5 * self._timeout)
 
     def _transfer(self, server: SimServer) -> None:

@@ -8,6 +8,7 @@ from pyraft.testing.cluster import Fault, SimCluster, SimServer
 from pyraft.testing.sim.violation import Violation
 
 from ..liveness.final import ThoroughChecks
+from ..network import scripted_network
 from .evidence import EvidenceChecker
 from .promises import PromiseChecker
 from .requests import Requests
@@ -27,7 +28,7 @@ class AimedFault(Fault):
         cluster.network.watchers.append(PromiseChecker(cluster.checker, cluster))
         cluster.checker.api_calls.checks_read_terms = True
         evidence = EvidenceChecker(cluster.checker, cluster)
-        cluster.network.on_send = evidence.follow
+        scripted_network(cluster).on_send = evidence.follow
         cluster.checker.api_calls.check_evidence = evidence.check_read
 
     def peace(self, rng: Random) -> float:

@@ -17,6 +17,7 @@ from ..liveness.lasting import (
     inject,
     patience_of,
 )
+from ..network import scripted_network
 from .base import AimedFault
 from .triggers import Rule, Triggers
 
@@ -62,7 +63,7 @@ class Lasting(AimedFault):
             fault = rng.choice([LastingFault.SLOW_DISK, LastingFault.HUNG_DISK, _HUNG_MAIN])
             twist = _NARROW
             for server in minority:
-                cluster.network.drop_large(leader.address, MAX_MESSAGE_BYTES, server.address)
+                scripted_network(cluster).drop_large(leader.address, MAX_MESSAGE_BYTES, server.address)
         if twist == "priority":
             victims[0].settings = {"leader_priority": 1, "leader_priority_delay": rng.choice([1.0, 2.0])}
             cluster.restart(victims[0])

@@ -11,6 +11,8 @@ from pyraft.testing.cluster import SimCluster
 from pyraft.testing.sim.disk import StoredSnapshot, Transaction
 from pyraft.testing.sim.runtime import SimSignal
 
+from ..network import scripted_network
+
 _KIND_OF = {
     messages.AskRequest: "ask",
     messages.ReadIndexRequest: "read",
@@ -71,7 +73,7 @@ class Triggers:
         self._rng = cluster.scheduler.random("stragglers")
         self._stragglers: list[_Straggler] = []
         self._latest_kind = ""
-        cluster.network.on_withheld = self._keep
+        scripted_network(cluster).on_withheld = self._keep
         cluster.network.watchers.append(self)
         cluster.network.on_receive = lambda src, dst, request: self._fire(
             _kind(request), "received", src, dst
@@ -156,7 +158,7 @@ class Triggers:
             seconds = self._rng.choice(_NOISE_SECONDS)
             if stage == "answered" and self._rng.random() < (0.8 if kind == "ask" else 0.1):
                 self._cluster.network.reset(dst, src)
-        self._cluster.network.delay_next(src, dst, seconds)
+        scripted_network(self._cluster).delay_next(src, dst, seconds)
 
     def _fire(self, kind: str, stage: str, *parties: str) -> bool:
         if (kind, stage) not in self._awaited:

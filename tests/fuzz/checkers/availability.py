@@ -17,6 +17,8 @@ from pyraft.testing.checkers.state import ClusterView, Observations
 from pyraft.testing.sim.disk import DiskConditions
 from pyraft.testing.sim.server import SimServer
 
+from ..network import scripted_network
+
 _ELECTIONS = 15
 """Election timeouts allowed for electing a leader. Split votes are rare, and each costs two timeouts."""
 _SLACK = 1.0  # Virtual seconds allowed in addition to the election timeouts.
@@ -106,7 +108,8 @@ class AvailabilityChecker:
         if not all(_is_majority(configuration, healthy) for configuration in configurations):
             return frozenset()
         if not all(
-            cluster.network.is_link_healthy(a.address, b.address) for a, b in permutations(healthy, 2)
+            scripted_network(cluster).is_link_healthy(a.address, b.address)
+            for a, b in permutations(healthy, 2)
         ):
             return frozenset()
         others = [server for server in cluster.servers.values() if server not in healthy]

@@ -17,6 +17,8 @@ from pyraft.testing.liveness.final import FinalChecks
 from pyraft.testing.sim.server import SimServer
 from pyraft.testing.sim.violation import Violation
 
+from ..network import scripted_network
+
 TIMEOUTS: tuple[dict[str, float], ...] = (
     {"heartbeat_timeout": 4.0, "election_timeout": 4.0},
     {"election_timeout": 4.0},
@@ -62,7 +64,7 @@ def inject(cluster: BaseCluster, fault: LastingFault, server: SimServer, seconds
     elif fault in (LastingFault.SLOW_DISK, LastingFault.HUNG_DISK):
         cluster.slow_disk(server, seconds)
     elif fault is LastingFault.LARGE_MESSAGES_LOST:
-        cluster.network.drop_large(server.address, MAX_MESSAGE_BYTES)
+        scripted_network(cluster).drop_large(server.address, MAX_MESSAGE_BYTES)
     else:
         server.fsm_delay = seconds
 
