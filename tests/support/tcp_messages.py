@@ -17,6 +17,8 @@ from pyraft.messages import (
 )
 from pyraft.transport._tcp import codec as wire
 from pyraft.transport._tcp import reader as tcp_reader
+from pyraft.transport._tcp.requests import decode_entries
+from pyraft.transport._tcp.values import LOG_FIELDS
 
 
 def reader(data, step=1 << 20, **options):
@@ -25,6 +27,11 @@ def reader(data, step=1 << 20, **options):
     made = tcp_reader.MessageReader(lambda _: next(pieces, b""), **options)
     made.start_message()
     return made
+
+
+def decode_log(data):
+    """Decode one log entry, raising ``TransportError`` if it is invalid."""
+    return decode_entries([tcp_reader.bytes_reader(data).fields(LOG_FIELDS)])[0]
 
 
 HEADER = RpcHeader("n1", "10.0.0.1:7000")

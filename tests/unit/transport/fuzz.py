@@ -43,7 +43,7 @@ from pyraft.transport._grpc import codec as wire_snapshots
 from pyraft.transport._tcp import codec as tcp_codec
 from pyraft.transport._tcp import reader as tcp_reader
 from pyraft.transport._tcp import requests as msgpack_requests
-from pyraft.transport._tcp import requests as tcp_requests
+from tests.support.tcp_messages import decode_log
 
 FREE_BYTES = 512 * 1024
 """Memory allowed for any input, to cover buffers, caches and error messages."""
@@ -189,7 +189,7 @@ def msgpack_decoders() -> dict[str, Decode]:
         "requests": partial(_requests, 65536),
         "requests, bytewise": partial(_requests, 1),
         "requests, in pieces": partial(_requests, 7),
-        "log entry": tcp_requests.decode_log,
+        "log entry": decode_log,
         "configuration": decode_configuration,
         "peers": decode_peers,
     }

@@ -36,7 +36,7 @@ from pyraft.transport._tcp import reader as tcp_reader
 from pyraft.transport._tcp import requests as msgpack_requests
 from pyraft.transport._tcp import requests as tcp_requests
 from pyraft.transport._tcp import values as tcp_values
-from tests.support.tcp_messages import reader
+from tests.support.tcp_messages import decode_log, reader
 
 GOLDEN = {
     name: bytes.fromhex(digits)
@@ -195,7 +195,7 @@ def test_entry_encoding_matches_go():
     ],
 )
 def test_go_entries_are_decoded(name, log):
-    got = tcp_requests.decode_log(GOLDEN[name])
+    got = decode_log(GOLDEN[name])
     assert got == log
     assert got.encoded == log.encoded
 
