@@ -25,7 +25,13 @@ from ...messages import (
 )
 from ...transport.base import describe_other_cluster
 from ..rules.election import LogPosition
-from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, decode_checksums, find_mismatch
+from ..rules.log_checksum import (
+    LogChecksums,
+    PrefixChecksum,
+    add_to_checksum,
+    decode_checksums,
+    find_mismatch,
+)
 from ..rules.replication import count_already_stored, is_contiguous
 from ..state.node_state import NodeState
 
@@ -118,12 +124,12 @@ class ForeignLogFilter:
         if not lineage:
             return None
         log = self._state.log
-        checkpoint = find_mismatch(
+        prefix = find_mismatch(
             log.checksum.since,
-            lambda checkpoint: log.checkpoint_at(checkpoint.last_index),
+            lambda prefix: log.prefix_at(prefix.last_index),
             decode_checksums(lineage),
         )
-        return None if checkpoint is None else _describe_checkpoint(checkpoint)
+        return None if prefix is None else _describe_prefix(prefix)
 
     def _entry_mismatch(self, request: AppendEntriesRequest) -> str | None:
         """Describe a mismatch between the request's entries and stored entries with the same index and term."""
@@ -143,7 +149,7 @@ class ForeignLogFilter:
         return (
             None
             if local_checksum is None or local_checksum == leader_checksum
-            else _describe_checkpoint(Checkpoint(last.index, last.term, leader_checksum))
+            else _describe_prefix(PrefixChecksum(last.index, last.term, leader_checksum))
         )
 
     def _committed_mismatch(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
@@ -152,7 +158,7 @@ class ForeignLogFilter:
         Every legitimate leader has all committed entries (§5.4.3), so a mismatch means that one of the two
         servers runs on a diverged copy of the cluster's data.
         """
-        positions = _checkpoint_positions(request.lineage)
+        positions = _prefix_positions(request.lineage)
         if isinstance(request, AppendEntriesRequest) and not request.is_heartbeat:
             prev, term, entries = request.prev_log_entry, request.prev_log_term, request.entries
             if not is_contiguous(prev, term, entries, request.term):
@@ -175,11 +181,7 @@ class ForeignLogFilter:
             term = log.term_at(index)
             if term is None:  # The entry was compacted.
                 term = next(
-                    (
-                        checkpoint.term
-                        for checkpoint in log.checksum.checkpoints
-                        if checkpoint.last_index == index
-                    ),
+                    (prefix.term for prefix in log.checksum.prefixes if prefix.last_index == index),
                     position.term,
                 )
             if term != position.term:
@@ -193,7 +195,7 @@ class ForeignLogFilter:
 
         Such a candidate must not become leader (§5.4.3), however long its log is.
         """
-        return self._committed_term_mismatch(_checkpoint_positions(request.lineage)) is not None
+        return self._committed_term_mismatch(_prefix_positions(request.lineage)) is not None
 
     def _rejection(self, request: Request | InstallSnapshotRequest) -> Response | InstallSnapshotResponse:
         header, state = self._header, self._state
@@ -216,18 +218,18 @@ class ForeignLogFilter:
         )
 
 
-def _checkpoint_positions(lineage: bytes) -> list[LogPosition]:
+def _prefix_positions(lineage: bytes) -> list[LogPosition]:
     checksums = decode_checksums(lineage)
     return (
         []
         if checksums is None
-        else [LogPosition(checkpoint.term, checkpoint.last_index) for checkpoint in checksums.checkpoints]
+        else [LogPosition(prefix.term, prefix.last_index) for prefix in checksums.prefixes]
     )
 
 
-def _describe_checkpoint(checkpoint: Checkpoint) -> str:
+def _describe_prefix(prefix: PrefixChecksum) -> str:
     return (
-        f"both logs have entry {checkpoint.last_index} with term {checkpoint.term}, but their checksums up to "
+        f"both logs have entry {prefix.last_index} with term {prefix.term}, but their checksums up to "
         "that entry differ"
     )
 
@@ -239,10 +241,6 @@ def _value_before(entry: Log, checksums: LogChecksums | None, since: int) -> int
     if entry.index == since + 1:
         return 0
     return next(
-        (
-            checkpoint.value
-            for checkpoint in checksums.checkpoints
-            if checkpoint.last_index == entry.index - 1
-        ),
+        (prefix.value for prefix in checksums.prefixes if prefix.last_index == entry.index - 1),
         None,
     )

@@ -35,7 +35,7 @@ MUTANTS = [
     Mutant(
         "foreign-log-matched-by-index-and-term",
         "core/identity/foreign_logs.py",
-        "        return None if checkpoint is None else _describe_checkpoint(checkpoint)\n",
+        "        return None if prefix is None else _describe_prefix(prefix)\n",
         "        return None\n",
         "§5.3: Log Matching holds only within a cluster, and all new clusters start with the same indexes "
         "and terms",
@@ -128,8 +128,8 @@ MUTANTS = [
     Mutant(
         "replaced-entries-treated-as-foreign",
         "core/state/node_log.py",
-        "                if term == checkpoint.term and value != checkpoint.value:\n",
-        "                if value != checkpoint.value:\n",
+        "                if term == prefix.term and value != prefix.value:\n",
+        "                if value != prefix.value:\n",
         "a server cannot start after a crash between receiving a snapshot and deleting its diverged log",
     ),
     Mutant(

@@ -4,7 +4,7 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core.rules.election import HardState
-from pyraft.core.rules.log_checksum import Checkpoint, LogChecksums, encode_checksums
+from pyraft.core.rules.log_checksum import LogChecksums, PrefixChecksum, encode_checksums
 from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state
 from pyraft.log import Log
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
@@ -72,7 +72,7 @@ def test_heartbeat_checksums_describe_the_log_when_heartbeats_started(marks, is_
     watch = ForeignLogChecker(lambda number, text: broken.append(number), lambda situation: None)
     watch.add("n7", shared_index=3)
     header = RpcHeader("n4", "n4:7000")
-    lineage = encode_checksums(LogChecksums(0, tuple(Checkpoint(entry, 1, 77) for entry in marks)))
+    lineage = encode_checksums(LogChecksums(0, tuple(PrefixChecksum(entry, 1, 77) for entry in marks)))
 
     heartbeat = AppendEntriesRequest(header, 9, lineage=lineage)
     watch.response_sent("n7:7000", "n4:7000", heartbeat, AppendEntriesResponse(header, 9, 5, True))

@@ -7,7 +7,7 @@ import pytest
 from pyraft.core.roles.install_snapshot import on_install_snapshot
 from pyraft.core.rpc_handlers import apply_committed, handle_request, on_commit_learned
 from pyraft.core.rules.election import CatchUpTarget, HardState
-from pyraft.core.rules.log_checksum import encode_single_checkpoint
+from pyraft.core.rules.log_checksum import encode_single_prefix
 from pyraft.errors import CorruptStoreError, TransportError
 from pyraft.messages import InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots.base import SnapshotMeta
@@ -54,7 +54,7 @@ def test_server_that_has_rejected_a_diverged_leader_stops_once_the_conflict_is_c
 
 
 def test_snapshot_without_checksums_is_followed_by_those_of_the_leader():
-    node, lineage = restored(3, 2), encode_single_checkpoint(0, 3, 2, 12345)
+    node, lineage = restored(3, 2), encode_single_prefix(0, 3, 2, 12345)
     handle_request(node, replace(append_request(2, (3, 2)), lineage=lineage))
     assert node.state.log.checksum.encode_at(node.state.log.last) == lineage
 

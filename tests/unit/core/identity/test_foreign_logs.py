@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.core.rpc_handlers import on_request_pre_vote, on_request_vote
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.rules.log_checksum import Checkpoint, LogChecksums, encode_checksums
+from pyraft.core.rules.log_checksum import LogChecksums, PrefixChecksum, encode_checksums
 from pyraft.log import Log, LogType
 from pyraft.transport.base import IncomingRpc
 from tests.support.logs import entries, node_log, terms
@@ -55,7 +55,7 @@ def test_stale_leader_and_uncommitted_conflicts_are_not_foreign():
 def test_candidate_conflicting_with_committed_entry_gets_no_vote(term, is_right):
     node = follower("1122", 4, term=2)
     # Different checksum base, so only terms are compared.
-    lineage = encode_checksums(LogChecksums(7, (Checkpoint(3, term, 0),)))
+    lineage = encode_checksums(LogChecksums(7, (PrefixChecksum(3, term, 0),)))
 
     for ask, request in (
         (on_request_pre_vote, pre_vote_request(8, last=(9, 4))),
@@ -65,9 +65,9 @@ def test_candidate_conflicting_with_committed_entry_gets_no_vote(term, is_right)
     assert node.state.hard_state.term == 8  # otherwise a former leader could never rejoin
 
 
-def test_checkpoints_keep_only_the_most_recent_term_starts():
+def test_prefixes_keep_only_the_most_recent_term_starts():
     drawn = "1" * 50 + "2" * 21 + "3"
-    assert [mark.last_index for mark in node_log(drawn).checksum.checkpoints] == [
+    assert [prefix.last_index for prefix in node_log(drawn).checksum.prefixes] == [
         1,
         2,
         4,
@@ -82,11 +82,11 @@ def test_checkpoints_keep_only_the_most_recent_term_starts():
     log = node_log("1")
     for term in range(2, 60):
         log.replace_suffix([Log(term, term, LogType.COMMAND, b"")])
-    marks = [mark.last_index for mark in log.checksum.checkpoints]
+    marks = [prefix.last_index for prefix in log.checksum.prefixes]
     assert marks == [1, 2, 4, 8, 16, 32, *range(44, 60)]
 
 
-@pytest.mark.parametrize("index", [4, 5, 7])  # Only powers of two have a stored checkpoint.
+@pytest.mark.parametrize("index", [4, 5, 7])  # Only powers of two have a stored checksum.
 @pytest.mark.parametrize("differs", [False, True])
 def test_entry_with_the_leaders_term_but_other_data_does_not_count_as_a_copy(index, differs):
     leader = node_log("1" * index)
