@@ -80,7 +80,7 @@ class StepRunner:
         current = configurations.latest
         check_newcomers(node.transport.check_address, Configuration.of_voters(target), current)
         successors, unreachable = self._greet(target, current)
-        available = self._survey(leadership, current)
+        available = self._await_available(leadership, current)
         unfit = {id: why for id in target if id in available and (why := why_unfit(node, id))}
         successors.sort(key=lambda id: id in unfit)
         successors = [id for id in successors if id not in unfit or not unfit[id].has_diverged]
@@ -189,7 +189,7 @@ class StepRunner:
                     obstacles.append(str(error))
         return obstacles
 
-    def _survey(self, leadership: Leadership, current: Configuration) -> set[str]:
+    def _await_available(self, leadership: Leadership, current: Configuration) -> set[str]:
         """Return the members that are available now, after waiting up to an election timeout for each.
 
         Only a response to a request sent after this call counts, because a member may have died since its

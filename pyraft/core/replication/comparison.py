@@ -177,7 +177,7 @@ class OutcomeCheck:
             if d.members and (d.is_due or d.agreed is not None)
         ]
         node.divergences.retain("results", {id for report in reports for id in report.members})
-        # A report replaces earlier ones about the same members. Verdicts with a majority take precedence.
+        # A report replaces earlier ones about the same members. Reports with a majority take precedence.
         reported: set[str] = set()
         for report in sorted(reports, key=lambda report: not report.has_majority):
             members = tuple(id for id in report.members if id not in reported)

@@ -22,13 +22,13 @@ class Divergences:
     def report(self, divergence: Divergence) -> None:
         """Record ``divergence``, replacing earlier reports of the same kind about the same members.
 
-        Repeating a verdict has no effect, even with a later range, because the first report is the closest to
+        Repeating a report has no effect, even with a later range, because the first report is the closest to
         the cause. A narrower range replaces the known one without being logged again.
         """
         divergence = replace(divergence, members=tuple(sorted(divergence.members)))
-        verdict = (divergence.kind, divergence.members, divergence.has_majority)
+        key = (divergence.kind, divergence.members, divergence.has_majority)
         with self._lock:
-            same = next((d for d in self._known if (d.kind, d.members, d.has_majority) == verdict), None)
+            same = next((d for d in self._known if (d.kind, d.members, d.has_majority) == key), None)
             if same is None or (
                 same.first_index <= divergence.first_index and divergence.last_index <= same.last_index
             ):

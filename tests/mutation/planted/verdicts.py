@@ -21,7 +21,7 @@ VERDICTS = Suite(
         (
             "late-acquittal-counts",
             "core/divergence/verification.py",
-            "if result.index <= self._verdict_index:",
+            "if result.index <= self._result_index:",
             "if False:",
         ),
         (

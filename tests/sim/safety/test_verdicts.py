@@ -20,10 +20,10 @@ def hold_next_verdict(server):
 
     def hold(*verdict):
         held.append(verdict)
-        del verifier._receive_verdict
+        del verifier._receive_result
 
-    verifier._receive_verdict = hold
-    return lambda: verifier._receive_verdict(*held[0])
+    verifier._receive_result = hold
+    return lambda: verifier._receive_result(*held[0])
 
 
 def install_snapshot(cluster, server):

@@ -15,7 +15,7 @@ _REMEDY = (
     "Use another member. This one serves again once its state equals theirs, such as after a restart with the right "
     "code. If the change was intended, stop it and run `pyraft accept DIR`"
 )
-SNAPSHOT_DOUBT = (
+SNAPSHOT_CAVEAT = (
     ". The state machine has no digest(), so its snapshots were compared, which can differ although the states are "
     "equal. A digest() would settle that"
 )
