@@ -11,7 +11,7 @@ from pyraft._util import checksums
 from pyraft.client.recipes import listing
 from pyraft.core.apply import disk_fsm, persist
 from pyraft.core.apply.record import outcomes, replay
-from pyraft.core.forwarding import backlog as admission
+from pyraft.core.forwarding import backlog
 from pyraft.core.leader import batch_delay
 from pyraft.core.replication import flow_control, replicator
 from pyraft.core.roles import install_snapshot
@@ -49,7 +49,7 @@ LOW_THRESHOLDS: dict[str, dict[ModuleType, dict[str, int]]] = {
         flow_control: {"LARGE_BATCH_ENTRIES": 2, "LARGE_BATCH_BYTES": 150},
         replicator: {"LARGE_BATCH_BYTES": 150},
         batch_delay: {"LARGE_BATCH_ENTRIES": 2, "LARGE_BATCH_BYTES": 150},
-        admission: {"_UNMEASURED_ENTRIES": 2},
+        backlog: {"_UNMEASURED_ENTRIES": 2},
     },
     "catch-up": {
         flow_control: {

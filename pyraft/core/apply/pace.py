@@ -23,7 +23,7 @@ class Pace:
     """The time that entries have recently taken. The FSM thread records it, and any thread may read it.
 
     A slow batch counts at once, because it may begin an overload. It is forgotten if it proves to be an outlier.
-    Otherwise it would limit admission to a few commands per round trip, which correct the average only slowly.
+    Otherwise it would limit the server to a few commands per round trip, which correct the average only slowly.
 
     Attributes:
         entries: The number of entries measured.

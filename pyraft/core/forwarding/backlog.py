@@ -1,4 +1,4 @@
-"""Admission of commands to the log by the backlog of the state machine, for forwarded commands and the gateway.
+"""Backpressure on forwarded commands and the gateway, which holds commands back while the state machine is behind.
 
 An entry cannot be withdrawn. Under lasting overload, each one would be applied after its caller has timed out, and
 linearizable reads would wait just as long. A command that waits outside the log can still fail as not applied.
@@ -27,7 +27,7 @@ class _Waiting(Protocol):
     deadline: float
 
 
-class Admission:
+class Backpressure:
     """The decisions that depend on this server's backlog. Any thread may ask for them."""
 
     def __init__(self, node: NodeContext) -> None:
@@ -68,18 +68,18 @@ class Admission:
 
     def choose(self, waiting: Sequence[_Waiting], backlog: int, room: int, now: float) -> set[int]:
         """Return the numbers of the oldest commands that can still meet their deadlines, at most ``room``."""
-        admitted: set[int] = set()
+        chosen: set[int] = set()
         for position, command in enumerate(waiting, 1):
-            ahead, behind = backlog + len(admitted), len(waiting) - position
+            ahead, behind = backlog + len(chosen), len(waiting) - position
             waited, remaining = now - command.submitted_at, command.deadline - now
             is_new = waited < min(remaining, _GRACE_SECONDS)
             if remaining >= self.seconds_needed(ahead, behind, waited) or (is_new and not ahead):
-                admitted.add(command.number)
+                chosen.add(command.number)
             elif is_new:
                 break
-            if len(admitted) == room:
+            if len(chosen) == room:
                 break
-        return admitted
+        return chosen
 
     def seconds_needed(self, ahead: int, behind: int, waited: float) -> float:
         """Return the time that a command must have left, given the number of commands before and after it.

@@ -32,7 +32,7 @@ SERVER = Suite(
         _also_fails_sent(
             "overload-denies-sent-commands",
             "core/forwarding/commands.py",
-            "            self._drop_waiting(lambda c: c.number < last and c.number not in admitted, overloaded)",
+            "            self._drop_waiting(lambda c: c.number < last and c.number not in chosen, overloaded)",
             "overloaded",
         ),
         _also_fails_sent(

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from pyraft import ConfigError
-from pyraft.core.forwarding.backlog import Admission
+from pyraft.core.forwarding.backlog import Backpressure
 from pyraft.core.identity.cluster_filter import ClusterFilter
 from pyraft.core.leader.forwarded import ForwardedCommands
 from pyraft.core.leader.give_way import GiveWay
@@ -191,7 +191,7 @@ def outlast_rejected_rival(self, rpc, on_rpc=Candidate._on_rpc):
         (ForwardedCommands, "add", accept_any_term, "ambush", "I11", 25),
         (GiveWay, "_transfer", give_way_only_once, "lasting fault", "I14", 12),
         (DirectReads, "_abort", reuse_channels_that_owe_a_response, "ambush", "I13", 122),
-        (Admission, "room", lambda *_: 100, "overload", "latency", 0),
+        (Backpressure, "room", lambda *_: 100, "overload", "latency", 0),
         (LeaderPriority, "_is_held", lambda _: False, "priorities", "office", 2),
         (Follower, "_on_leader_gone", lambda *_: None, "errands", "latency", 0),
         (Candidate, "_on_rpc", outlast_rejected_rival, "ambush", "I1", 36),

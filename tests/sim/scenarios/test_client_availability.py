@@ -154,7 +154,7 @@ def test_burst_that_fits_into_the_timeout_succeeds(service, member):
     assert sorted(future.result(0) for future in writes) == [*range(65, 65 + len(writes))]
 
 
-def test_closing_the_gateway_rejects_the_commands_that_wait_for_admission(service):
+def test_closing_the_gateway_rejects_the_commands_that_wait_for_room(service):
     writes, gateway = start_burst(service, 0), service.gateway(0)
     service.call(gateway.close)
     assert isinstance(writes[-1].exception(0), NotAppliedError)

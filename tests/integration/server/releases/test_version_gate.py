@@ -156,13 +156,13 @@ def test_command_that_arrives_while_the_winner_takes_office_waits_for_the_versio
 
 
 @pytest.mark.usefixtures("hidden_sessions")
-def test_waiting_command_fails_if_its_admission_raises(monkeypatch):
-    def admit(*_):
+def test_waiting_command_fails_if_enabling_its_requirements_raises(monkeypatch):
+    def enable(*_):
         raise ConfigError("the class cannot be loaded")
 
     with scenario() as sim:
         gateway = sim.gateway()
-        monkeypatch.setattr(gateway._sessions._requirements, "admit", admit)
+        monkeypatch.setattr(gateway._sessions._requirements, "enable", enable)
         assert gateway._sessions.held.is_holding()
 
         with pytest.raises(ConfigError, match="cannot be loaded"):

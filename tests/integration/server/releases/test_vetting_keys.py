@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import ConfigError, Log, Replicated, Sessions, command
 from pyraft.store import encode_call
-from pyraft.store.domain.calls import ONCE_TERM, encode_once
+from pyraft.store.domain.calls import ONCE_ELEMENT, encode_once
 from pyraft.testing.faults.restore import restore
 from tests.support.gateways import followers, scenario
 from tests.support.sessions_on_disk import persisted
@@ -30,13 +30,13 @@ def backup(call):
 
 
 WITH_KEYS, WITHOUT_KEYS = backup(encode_once(1, UUID(int=1), Shop.add, 7)), backup(encode_call(Shop.add, 7))
-LACKS_KEYS = {"lacks": [ONCE_TERM]}
+LACKS_KEYS = {"lacks": [ONCE_ELEMENT]}
 
 
 def answer_about_keys(manifests, answer):
     describe = manifests.describe
-    manifests.describe = lambda version, terms: (
-        answer if terms == [[*ONCE_TERM]] else describe(version, terms)
+    manifests.describe = lambda version, elements: (
+        answer if elements == [[*ONCE_ELEMENT]] else describe(version, elements)
     )
 
 

@@ -38,16 +38,16 @@ from pyraft.store._sessions.dispatch import check_command_limits, check_request,
 from pyraft.store.domain.calls import MARK as SPEC
 from pyraft.store.domain.calls import (
     ONCE,
+    ONCE_ELEMENT,
     ONCE_PREFIX,
-    ONCE_TERM,
     TYPED,
     Call,
     decode_call,
     encode_once,
     pack_typed,
 )
-from pyraft.store.domain.fit import class_terms, lacking_terms
-from pyraft.store.domain.manifest import Manifest, used_terms
+from pyraft.store.domain.fit import class_elements, lacking_elements
+from pyraft.store.domain.manifest import Manifest, used_elements
 from pyraft.store.domain.manifest_checks import describe_code
 from pyraft.store.extensions import MARK, do, open_session
 from pyraft.store.versions import MANIFESTS
@@ -149,7 +149,7 @@ def test_state_without_keys_is_stored_as_before():
     state = Counter()
     state.apply(Log(1, data=encode_call(Counter.add)))
     assert state.snapshot() == b"pyraft-replicated-1\n" + pack({"count": 1, "retries": 3, "keys": []})
-    assert ONCE_TERM not in class_terms(Counter.__pyraft_schema__)
+    assert ONCE_ELEMENT not in class_elements(Counter.__pyraft_schema__)
 
 
 @pytest.mark.parametrize("call", [(Counter.add,), (Counter.echo, {Decimal(1), (2,)}), (Counter.fail,)])
@@ -273,12 +273,12 @@ def test_keys_outlast_a_migration_that_replaces_all_attributes_and_types():
 
 def test_call_that_the_manifest_refuses_uses_up_no_key():
     state, call = Counter(), decode_call(encode_once(7, A, Counter.add))
-    terms = [*used_terms(call, ())]
-    assert terms == [("command", "(once)", 3), ("command", "add", 2)]
-    for active in terms[:1], terms[1:]:
+    elements = [*used_elements(call, ())]
+    assert elements == [("command", "(once)", 3), ("command", "add", 2)]
+    for active in elements[:1], elements[1:]:
         state._replicated.manifests = {1: Manifest(frozenset(active))}
         assert b"ClassVersionTooLow" in send(state, A, Counter.add)
-    state._replicated.manifests = {1: Manifest(frozenset(terms))}
+    state._replicated.manifests = {1: Manifest(frozenset(elements))}
     assert send(state, A, Counter.add) == pack_answer(1)
 
 
@@ -335,8 +335,8 @@ class Table(Loader, SqliteFSM):
 
 @pytest.mark.parametrize("kind", [CallsItsBase, WithMixin, Table])
 def test_class_with_its_own_snapshots_is_refused_by_the_caller_and_the_manifest(kind):
-    assert lacking_terms(kind.__pyraft_schema__, [ONCE_TERM])
-    assert not lacking_terms(Counter.__pyraft_schema__, [ONCE_TERM])
+    assert lacking_elements(kind.__pyraft_schema__, [ONCE_ELEMENT])
+    assert not lacking_elements(Counter.__pyraft_schema__, [ONCE_ELEMENT])
     with pytest.raises(ConfigError, match="cannot keep its keys"):
         encode_once(7, A, kind.add)
 
@@ -352,7 +352,7 @@ class NextVersion(Loader, Counter, version=2, previous=Counter):
 def test_member_with_its_own_snapshots_refuses_a_request_and_stops_at_an_entry(kind):
     state, call = kind(), encode_once(7, A, Counter.add)
     sessions = Sessions(state)
-    assert describe_code(state, 1, [ONCE_TERM])["lacks"] == [ONCE_TERM]
+    assert describe_code(state, 1, [ONCE_ELEMENT])["lacks"] == [ONCE_ELEMENT]
     state._replicated.usable = {1: frozenset()}
     with pytest.raises(ConfigError, match="cannot keep its keys"):
         check_request(sessions, call)

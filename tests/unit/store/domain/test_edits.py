@@ -13,7 +13,7 @@ from pyraft.store._duties.manifests import _revised
 from pyraft.store._sessions import dispatch
 from pyraft.store._sessions.internals import set_manifests
 from pyraft.store.domain.edits import pinned
-from pyraft.store.domain.fit import Severity, class_facts, class_terms
+from pyraft.store.domain.fit import Severity, class_elements, class_facts
 from pyraft.store.domain.manifest import Manifest, checksum, pack_manifests
 from pyraft.store.versions import MAX_VERSION, raise_version
 from tests.support.class_shapes import load
@@ -65,7 +65,9 @@ HARMFUL = [
 
 def manifest_for(kind):
     schema = kind.__pyraft_schema__
-    return Manifest(frozenset(class_terms(schema)), attributes=("total",), sources=class_facts(schema, True))
+    return Manifest(
+        frozenset(class_elements(schema)), attributes=("total",), sources=class_facts(schema, True)
+    )
 
 
 def replay(source, manifests):

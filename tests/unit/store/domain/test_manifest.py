@@ -1,4 +1,4 @@
-"""The terms of a call are those that release 0.5.0 finds, in the same order, but without the repetitions."""
+"""The elements of a call are those that release 0.5.0 finds, in the same order, but without the repetitions."""
 
 from decimal import Decimal
 from random import Random
@@ -9,8 +9,8 @@ from msgpack import ExtType, Timestamp
 from pyraft import CommandFailedError, Log, Replicated, command
 from pyraft.store._encoding.codec import pack, unpack
 from pyraft.store.domain.calls import Call, decode_call, encode_call
-from pyraft.store.domain.manifest import Manifest, missing_terms, pack_manifests, used_terms
-from pyraft.store.domain.manifest_checks import adopt_manifests, unusable_terms
+from pyraft.store.domain.manifest import Manifest, missing_elements, pack_manifests, used_elements
+from pyraft.store.domain.manifest_checks import adopt_manifests, unusable_elements
 from tests.support import manifest_walk
 
 ATOMS = [None, 0, 0.0, -0.0, False, 1, 1.0, True, -5, 2**64 - 1, "", "a", "UTC", b"a"]
@@ -43,12 +43,12 @@ def vary(random, value):
     return value
 
 
-def first_appearances(terms):
-    return [repr(term) for term in dict.fromkeys(terms)]
+def first_appearances(elements):
+    return [repr(element) for element in dict.fromkeys(elements)]
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_generated_calls_use_and_miss_the_released_terms(seed):
+def test_generated_calls_use_and_miss_the_released_elements(seed):
     random = Random(seed)
     for _ in range(300):
         value = generate(random, random.randint(1, 3))
@@ -56,20 +56,20 @@ def test_generated_calls_use_and_miss_the_released_terms(seed):
         active = {("field", "A", name) for name in "abc" if random.random() < 0.5}
         active |= {("codec", tag) for tag in ("B", "time") if random.random() < 0.1}
         for _ in range(3):
-            used = list(dict.fromkeys(manifest_walk.used_terms(call, active)))
-            missing = [term for term in used if term not in active]
-            assert first_appearances(used_terms(call, active)) == first_appearances(used), call
-            assert first_appearances(missing_terms(call, active)) == first_appearances(missing), call
-            active |= {term for term in missing if random.random() < 0.5}
+            used = list(dict.fromkeys(manifest_walk.used_elements(call, active)))
+            missing = [element for element in used if element not in active]
+            assert first_appearances(used_elements(call, active)) == first_appearances(used), call
+            assert first_appearances(missing_elements(call, active)) == first_appearances(missing), call
+            active |= {element for element in missing if random.random() < 0.5}
 
 
-def test_similar_records_yield_their_terms_once():
-    def terms(count):
+def test_similar_records_yield_their_elements_once():
+    def elements(count):
         common = {"note": "none", "unit": {"$Unit": "KG"}, "at": {"$time": ["", 0, "UTC"]}, "(unset)": [0]}
         lines = [{"$Line": common | {"price": {"$Decimal": str(n)}}} for n in range(count)]
-        return list(used_terms(Call("place", unpack(pack([lines])), is_typed=True), ()))
+        return list(used_elements(Call("place", unpack(pack([lines])), is_typed=True), ()))
 
-    assert terms(20) == terms(1)
+    assert elements(20) == elements(1)
 
 
 class Till(Replicated):
@@ -83,7 +83,7 @@ PAY = frozenset({("command", "pay", 1)})
 
 def admit(till, amount):
     data = encode_call(Till.pay, Decimal(amount))
-    list(unusable_terms(till, decode_call(data), data))
+    list(unusable_elements(till, decode_call(data), data))
     return data
 
 

@@ -9,8 +9,8 @@ from pyraft.store import TypeCodec, encode_call
 from pyraft.store._encoding.codec import read_answer
 from pyraft.store.domain.calls import decode_call, encode_once_forms
 from pyraft.store.domain.execution import run_query
-from pyraft.store.domain.fit import class_terms, lacking_terms
-from pyraft.store.domain.manifest import missing_terms
+from pyraft.store.domain.fit import class_elements, lacking_elements
+from pyraft.store.domain.manifest import missing_elements
 
 KEEP = sentinel("KEEP")
 
@@ -45,7 +45,7 @@ def test_an_omitted_argument_differs_from_none_at_any_position(default):
     ]
 
     for index, (data, expected) in enumerate(calls, 1):
-        assert not [*missing_terms(decode_call(data), class_terms(cls.__pyraft_schema__))]
+        assert not [*missing_elements(decode_call(data), class_elements(cls.__pyraft_schema__))]
         assert profile.apply(Log(index, 1, data=data)) == expected
     assert read_answer(run_query(profile, encode_call(cls.get, "email"))) == "a"
     assert read_answer(run_query(profile, encode_call(cls.get, "fax", "none"))) == "none"
@@ -77,11 +77,11 @@ def test_a_release_may_add_a_parameter_with_a_placeholder():
             pass
 
     cls = profile_class(KEEP)
-    terms = class_terms(cls.__pyraft_schema__) | class_terms(Earlier.__pyraft_schema__)
-    common = terms - {*lacking_terms(Earlier.__pyraft_schema__, terms)}
+    elements = class_elements(cls.__pyraft_schema__) | class_elements(Earlier.__pyraft_schema__)
+    common = elements - {*lacking_elements(Earlier.__pyraft_schema__, elements)}
 
-    assert not [*missing_terms(decode_call(encode_call(cls.edit, "1")), common)]
-    assert [*missing_terms(decode_call(encode_call(cls.edit, "1", email=None)), common)]
+    assert not [*missing_elements(decode_call(encode_call(cls.edit, "1")), common)]
+    assert [*missing_elements(decode_call(encode_call(cls.edit, "1", email=None)), common)]
 
 
 def test_a_retry_may_spell_out_the_placeholder():

@@ -7,7 +7,7 @@ import pytest
 from pyraft import Replicated, command, query
 from pyraft.core.reads.state_read import _needs_no_argument
 from pyraft.store import encode_call
-from pyraft.store.domain.fit import class_terms
+from pyraft.store.domain.fit import class_elements
 
 
 class Original(Replicated):
@@ -150,4 +150,4 @@ def test_annotations_may_use_names_that_are_undefined_at_run_time():
 
     assert encode_call(Basket.fill, ["a"]) == encode_call(Basket.fill, items=["a"], count=1)
     assert not _needs_no_argument(read)
-    assert ("command", "fill", 2) in class_terms(Basket.__pyraft_schema__)
+    assert ("command", "fill", 2) in class_elements(Basket.__pyraft_schema__)
