@@ -13,12 +13,12 @@ from ..rules.gap import FIXED_GAP
 
 _MAX_BACKLOG_SECONDS = 0.5
 _MIN_BACKLOG_BATCHES = 6
-"""A batch may take as long for one entry as for many. Room for several lets the batches grow until that shows."""
+"""The backlog may always hold this many batches, so that batches can grow. A larger one may take no longer to apply."""
 _UNMEASURED_ENTRIES = 32
 """The backlog that is allowed before anything is known about the state machine's speed."""
 _SAFETY_FACTOR = 1.2
 _GRACE_SECONDS = 0.25
-"""The longest that a new command keeps its place against the estimate, which one slow command may have inflated."""
+"""For up to this long, a new command is not dropped as too late, because one slow command can inflate the estimate."""
 
 
 class _Waiting(Protocol):

@@ -14,7 +14,7 @@ from ..context import NodeContext
 _MAX_BATCH_DELAY = 0.01  # seconds
 _FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
 _MAX_GATHER_WRITES, _MAX_GATHER_SECONDS = 4, 0.25
-"""The longest that a request collects commands. Behind a stuck write, later ones can still fail as not applied."""
+"""How long a request may collect commands. If a write hangs, later commands stay out and can fail as not applied."""
 _GATHER_SHARE = 0.75
 """The part of a write for which a follower collects commands. The rest allows for an error in the estimate."""
 
@@ -43,7 +43,7 @@ class GatherEstimate:
 
         def on_woken() -> None:
             all_woken.set()
-            if len(proposals):  # This callback may have replaced that of the leader.
+            if len(proposals):  # The runtime keeps only one callback, so this may have replaced the leader's.
                 proposals.channel.insist()
 
         if (burst := self._node.loop_bursts.try_wait(all_woken.set)) is not None:
@@ -74,7 +74,7 @@ class GatherEstimate:
             # No other member is writing, so there is no batch to miss. Wait for the results and for their callers.
             seconds = _MAX_GATHER_WRITES * write_s
         else:
-            # Be in time for the next batch. Without the limit of one write, a missed batch would cause the next miss.
+            # Arrive before the leader's next batch. Count at most one write, or one missed batch would cause another.
             waited = self.delay_s + now - sent_at - round_trip_s
             seconds = _GATHER_SHARE * min(waited, write_s)
         self.delay_s = min(seconds, _MAX_GATHER_SECONDS)

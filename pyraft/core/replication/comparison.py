@@ -110,7 +110,7 @@ class OutcomeCheck:
         """Record that the comparison with ``member`` skips the entries in ``(after, last]``."""
         fsm = self._node.fsm
         history = fsm.applied.outcomes
-        after = max(after, history.start, fsm.replay.end)  # A replay is compared with the original run.
+        after = max(after, history.start, fsm.replay.end)  # replay.py checks the replayed entries.
         may_have_commands = after < last and (
             history.scheme == EXCEPTIONS or history.digest(after, last) != 0
         )
@@ -125,10 +125,10 @@ class OutcomeCheck:
             return self.disputes
 
     def settle(self, index: int, equal: Collection[str]) -> None:
-        """Withdraw from the disputes up to ``index``, if this server's state there equaled that of the other side.
+        """Withdraw from the disputes up to ``index``, if a verification has confirmed this server's state there.
 
         Args:
-            equal: The members that had the same state at ``index``.
+            equal: The members with the same state. They must include a witness or, without a majority, all parties.
         """
         id, disputes = self._node.id, self.disputes
         has_witness = any(not involves(disputes, [member]) for member in equal)
@@ -153,7 +153,7 @@ class OutcomeCheck:
         digest = history.digest(dispute.first - 1, dispute.last)
         if digest is not None:
             return digest
-        # The sums are gone, or predate a restart from the local snapshot, but the state still has the effect.
+        # The history no longer covers these entries, but the state still has their effect, so keep the earlier digest.
         return next((d.digests.get(self._node.id) for d in self.disputes if d[:2] == dispute[:2]), None)
 
     def announce(self, disputes: Disputes) -> None:
@@ -201,8 +201,8 @@ class PeerComparison:
         self._next_at = -inf
         self._covered = -1  # the peer's checked index if the request in flight finds no difference
         self._own_progress: deque[tuple[float, int]] = deque()  # recent times and applied indexes
-        # The end of the entries that earlier leaders may have acknowledged, until the first comparison. A peer
-        # that is added later has not applied them before this server.
+        # The last index from earlier terms, up to which the first comparison checks for skipped entries. It is 0 for a
+        # peer that is added later, because such a peer cannot have applied those entries before this server did.
         self._inherited = 0 if replication.leadership.is_readable else node.state.log.last.index
         self._has_compared = bool(node.fsm.applied.outcomes.compared)
 
@@ -233,7 +233,7 @@ class PeerComparison:
         self._suspect = self._extent = None
         if response is None:
             replication.scheme = 0
-            if replication.checked_index == inf:  # It may have something to report when it returns.
+            if replication.checked_index == inf:  # A silent peer is no longer assumed to be fit.
                 replication.checked_index = -1
             return
         ranges = max(len(bounds) - 1, 0)
@@ -257,8 +257,8 @@ class PeerComparison:
         replication.checked_index = min(self._covered, extent.end) if is_equal else -1
         if is_equal and bounds:
             history = self._node.fsm.applied.outcomes
-            # If this server was elected straight after its start, one peer's agreement does not count for the
-            # others, because that peer may have missed the same entries.
+            # If this server had compared nothing before its election, look for skipped entries with every peer. The
+            # first peer that agrees may have missed the same entries as this server, so it cannot vouch for them.
             after = history.compared if self._has_compared else 0
             self._check.note_gap(replication.peer.id, after, min(bounds[0], self._inherited))
             history.compared, self._inherited = max(history.compared, bounds[-1]), 0

@@ -43,8 +43,8 @@ def assign_majorities(disputes: Iterable[Dispute], configuration: Configuration)
     diverged: set[str] = set()
     for dispute in sorted(disputes, key=lambda dispute: dispute.first):
         digests = {id: digest for id, digest in dispute.digests.items() if configuration.find(id) is not None}
-        # A member that diverged earlier does not count. The members that no report names
-        # therefore always form a quorum.
+        # Do not count a member that has lost an earlier dispute. Otherwise successive disputes could blame different
+        # members, until the members without blame were fewer than a quorum.
         counts = Counter(digest for id, digest in digests.items() if id in voters and id not in diverged)
         agreed = next((d for d, count in counts.items() if count >= majority(len(voters))), dispute.agreed)
         is_due = dispute.is_due or len(digests) == len(configuration.servers)

@@ -19,18 +19,18 @@ _LATEST_CLOCK = 2**52
 def default_gap_end(last_index: int, now_ns: int) -> int:
     """Return an index above those that a lost cluster may have used after ``last_index``.
 
-    That is the time in microseconds. No cluster appends a million entries a second, so it also exceeds the indexes
-    of every earlier replacement, which a fixed step would repeat. For the same reason, nothing is added to it: a
-    log that is ahead of the clock would get only the fixed step next time.
+    The index is the current time in microseconds. No cluster appends a million entries a second, so it also exceeds
+    the indexes that followed any earlier gap, which a fixed step could repeat. Nothing is added to the time, because
+    the log would then be ahead of the clock, and the next gap would fall back to ``FIXED_GAP``.
     """
     now = now_ns // 1000
     return now if max(last_index, _EARLIEST_CLOCK) < now < _LATEST_CLOCK else last_index + FIXED_GAP
 
 
 def restore_needs_gap(index: int, lineage: bytes, own_last_index: int, own_lineage: bytes) -> bool:
-    """Return whether a state with this position comes from a log that has used indexes which this log has not.
+    """Return whether a backup at ``index`` comes from a log that may have used indexes beyond the end of this log.
 
-    A gap cannot be undone, so a source that names no cluster gets one only if it is ahead of this log.
+    A gap cannot be undone, so a backup without a cluster ID gets a gap only if it is ahead of this log.
     """
     return index > own_last_index or are_different_clusters(lineage, own_lineage)
 
@@ -38,8 +38,8 @@ def restore_needs_gap(index: int, lineage: bytes, own_last_index: int, own_linea
 def without_recovery_entry(last: LogPosition, previous_term: int) -> LogPosition:
     """Return the position by which an election ranks a log that ends with a configuration at ``last``.
 
-    In a cluster that was recovered before, a recovery of several voters appends no entry on those that already have
-    the listed members. The entry on any other voter skips terms, so it would rank an older log above theirs.
+    In a cluster's second recovery, a voter that already has the listed members appends no entry. Any other voter
+    appends one in a much higher term, so even an older log would win. The election therefore ignores that entry.
     """
     if previous_term > ELECTION_TERM_GAP and last.term - previous_term >= RECOVERY_TERM_GAP:
         return LogPosition(previous_term, last.index - 1)

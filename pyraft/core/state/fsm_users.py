@@ -27,7 +27,7 @@ _changed: WeakValueDictionary[int, FSM] = WeakValueDictionary()
 
 
 def check_not_shared(fsm: FSM) -> None:
-    """Raise ConfigError if a server uses ``fsm``. Even an object without attributes may get them from a command."""
+    """Raise ConfigError if a server uses ``fsm``, even if it has no state yet, because a command may give it some."""
     fsm = _innermost(fsm)
     if (user := _users.get(id(fsm))) is not None:
         raise ConfigError(

@@ -107,7 +107,7 @@ class LogSizes:
         size: int,
         first: int,
         read: Callable[[int, int, int], Sequence[Log]],
-        is_stopping: Callable[[], bool] = bool,
+        is_stopping: Callable[[], bool] = bool,  # The default always returns False.
     ) -> None:
         """Sample about ``size`` bytes of the entries that existed at startup, newest first.
 
@@ -137,7 +137,7 @@ def estimate_bytes(
     indexes: range,
     read: Callable[[int, int, int], Sequence[Log]],
     choose: Callable[[range], int],
-    is_stopping: Callable[[], bool] = bool,
+    is_stopping: Callable[[], bool] = bool,  # The default always returns False.
 ) -> int:
     """Estimate the size of the entries at ``indexes`` from one entry of each of a few ranges.
 

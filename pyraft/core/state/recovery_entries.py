@@ -39,11 +39,11 @@ def leader_entries(last: int, term: int, members: Configuration, now: int) -> li
 def entries_for_election(end: LogPosition, server_id: str, members: Configuration, now: int) -> list[Log]:
     """Return the entries that follow ``end`` on one of several voters, so that their logs keep their order."""
     if end.index < ORIGIN_INDEX:
-        # The next entry identifies the cluster, so it must be unique. Without the gap, this log ranks lowest.
+        # Entry 2 identifies the cluster, so it must be unique. Its term stays low, so that logs with writes win.
         return leader_entries(
             end.index, skip_terms(end.term + 1, server_id.encode()) - RECOVERY_TERM_GAP, members, now
         )
-    # Voters can share this term, so a no-op before the entry would break the Log Matching property (§5.3).
+    # Several voters may compute the same term, so a unique no-op here would break the Log Matching property (§5.3).
     data = encode_configuration(members)
     return [Log(end.index + 1, skip_terms(end.term, data), LogType.CONFIGURATION, data, appended_at=now)]
 

@@ -1,4 +1,4 @@
-"""The identity and the closed state of a session, which are stored in the low bits of its TTL.
+"""Two facts that are stored in the low bits of a session's TTL: a random tag, and whether a restore has closed it.
 
 Released logs and snapshots contain this format. Do not extend it: new data gets a named field.
 """
@@ -8,7 +8,7 @@ from math import inf, nextafter
 lazy import random
 
 _CLOSED_BITS = 0xFFFFF
-"""The low bits of the TTL of a session that a restore has closed beside a store. They add less than 1e-9 of it."""
+"""A TTL with all of these bits set marks a closed session. Setting them raises the TTL by less than 1e-9 of it."""
 
 
 def unique_ttl(ttl: float, rng: random.Random) -> float:
@@ -24,17 +24,17 @@ def unique_ttl(ttl: float, rng: random.Random) -> float:
 
 
 def closed_ttl(ttl: float, is_marked: bool) -> float:
-    """Return a slightly greater TTL, by which the session's client no longer recognizes its session.
+    """Return a slightly greater TTL for a session that a restore closes, so that its client's tag no longer matches.
 
     Args:
-        is_marked: Whether ``is_closed`` must recognize the result, also after a snapshot.
+        is_marked: Whether to set ``_CLOSED_BITS``. Only a store beside the state machine needs that mark.
     """
     bits = _to_bits(nextafter(ttl, inf)) | (_CLOSED_BITS if is_marked else 0)
     return float(struct.unpack(">d", bits.to_bytes(8))[0])
 
 
 def is_closed(ttl: float) -> bool:
-    """Return whether a restore has closed the session. A key's session that matches by chance merely expires."""
+    """Return whether ``ttl`` has the mark. If a key's TTL has it by chance, its session merely stays until expiry."""
     return _to_bits(ttl) & _CLOSED_BITS == _CLOSED_BITS
 
 
