@@ -1,13 +1,11 @@
 """Targeted faults around elections: delayed votes, and reads sent to a new or a former leader."""
 
 import random
-from functools import partial
-from typing import Any
 
 from ...core.state.node_state import RaftState
 from ..checkers.futures import ApiCallKind
-from ..harness.calls import ApiCall, call_api
-from .membership import _read, _verify
+from ..harness.calls import spawn_call
+from .membership import _campaign, _read, _verify
 from .targeted import (
     FaultScript,
     TargetedFault,
@@ -18,10 +16,8 @@ from .targeted import (
     _wait_for_leader,
     leads,
 )
-lazy from ...raft import Raft
 lazy from ..cluster import SimCluster, SimServer
 
-_RESPONSE_TIMEOUT = 4.0  # virtual seconds that a reader waits for a response
 _ELECTION_SECONDS = 6.0  # virtual seconds; several of the longest election timeouts
 _VOTE_SECONDS = 0.02  # virtual seconds in which all healthy voters store their votes
 
@@ -67,11 +63,11 @@ def _hold_votes_across_rival(script: FaultScript, leader: SimServer) -> None:
     cluster = script.cluster
     others, led_term = _others(cluster, leader), _term(leader)
     script.let_win(leader, voters=[])
-    _spawn_call(cluster, leader, ApiCallKind.BARRIER, lambda raft: raft.barrier())
+    spawn_call(cluster, "fault-barrier", leader, ApiCallKind.BARRIER, lambda raft: raft.barrier())
     script.wait(lambda: not leads(leader), _ELECTION_SECONDS)
     candidate = leader
     script.let_win(candidate, others)
-    _spawn_call(cluster, candidate, ApiCallKind.CAMPAIGN, lambda raft: raft.campaign())
+    spawn_call(cluster, "fault-campaign", candidate, ApiCallKind.CAMPAIGN, _campaign)
     rival = script.wait(lambda: _first_supporter(candidate, others, led_term), _ELECTION_SECONDS)
     script.reconnect()
     if rival is None:
@@ -80,7 +76,7 @@ def _hold_votes_across_rival(script: FaultScript, leader: SimServer) -> None:
     script.record("holds the votes across a rival's term", candidate.id, term, rival.id)
     script.hold(lambda task: task.group is group and "-vote-" in task.name)
     script.sleep(_VOTE_SECONDS)
-    _spawn_call(cluster, rival, ApiCallKind.CAMPAIGN, lambda raft: raft.campaign())
+    spawn_call(cluster, "fault-campaign", rival, ApiCallKind.CAMPAIGN, _campaign)
     script.wait(lambda: _term(candidate) > term, _ELECTION_SECONDS, min_wait=1e-4)
     script.release()
 
@@ -95,11 +91,6 @@ def _first_supporter(candidate: SimServer, voters: list[SimServer], after_term: 
             if hard_state.term == _term(candidate) and hard_state.voted_for == candidate.id:
                 return voter
     return None
-
-
-def _spawn_call(cluster: SimCluster, server: SimServer, kind: ApiCallKind, call: ApiCall) -> None:
-    work = partial(call_api, cluster, server, kind, call, _RESPONSE_TIMEOUT)
-    cluster.askers.append(cluster.scheduler.spawn(f"fault-{kind.value}", lambda: _discard(work())))
 
 
 def _is_campaigning(server: SimServer, after_term: int) -> bool:
@@ -162,11 +153,7 @@ class AskFormerLeader(TargetedFault):
         cluster, old_leader = script.cluster, _wait_for_leader(script)
         term, target = _term(old_leader), rng.choice(_others(cluster, old_leader))
         others = _others(cluster, old_leader)
-        call: ApiCall = partial(_transfer_leadership, target=target.id)
-        work = partial(
-            call_api, cluster, old_leader, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id
-        )
-        cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(work())))
+        _spawn_transfer(cluster, old_leader, target.id, f"{self.name}-hands-over")
         if not script.wait(lambda: _is_candidate(target, term), 1.0, min_wait=1e-5):
             script.sleep(0.5)
             return
@@ -180,12 +167,10 @@ class AskFormerLeader(TargetedFault):
         script.sleep(rng.choice([0.1, 0.5]))
 
 
-def _transfer_leadership(raft: Raft, target: str) -> Any:
-    return raft.leadership_transfer(target)
-
-
-def _discard(reply: object) -> None:
-    pass
+def _spawn_transfer(cluster: SimCluster, leader: SimServer, target: str, name: str) -> None:
+    spawn_call(
+        cluster, name, leader, ApiCallKind.TRANSFER, lambda raft: raft.leadership_transfer(target), target
+    )
 
 
 def _is_candidate(server: SimServer, term: int) -> bool:
@@ -205,8 +190,7 @@ def _has_committed_as_leader(server: SimServer, term: int) -> bool:
 def _spawn_reads(cluster: SimCluster, server: SimServer, name: str, times: int) -> None:
     """Send ``times`` read index and leader verification requests to ``server``, each from its own thread."""
     for kind, call in [(ApiCallKind.READ, _read), (ApiCallKind.VERIFY, _verify)] * times:
-        work = partial(call_api, cluster, server, kind, call, _RESPONSE_TIMEOUT)
-        cluster.askers.append(cluster.scheduler.spawn(name, lambda work=work: _discard(work())))  # type: ignore[misc]
+        spawn_call(cluster, name, server, kind, call)
 
 
 ELECTION_FAULTS: tuple[type[TargetedFault], ...] = (LateVotes, AskNewLeader, AskFormerLeader)

@@ -16,16 +16,14 @@ from math import inf
 from ...core.state.node_state import RaftState
 from ...errors import RaftError
 from ..checkers.futures import ApiCallKind
-from ..harness.calls import call_api
-from .election import AskNewLeader, _discard, _has_committed_as_leader, _spawn_reads, _transfer_leadership
+from ..harness.calls import spawn_call
+from .election import AskNewLeader, _has_committed_as_leader, _spawn_reads, _spawn_transfer
 from .membership import _campaign
 from .network import links_between
 from .process import MAX_DRIFT
 from .targeted import FaultScript, TargetedFault, _others, _term, _wait_for_leader, leads
 lazy from ..cluster import SimCluster, SimServer
 lazy from ..sim.tasks import SimTask
-
-_RESPONSE_TIMEOUT = 4.0  # virtual seconds
 
 
 class LeaseFault(TargetedFault):
@@ -179,14 +177,7 @@ class LateTransfer(LeaseFault):
         cluster, old_leader = script.cluster, _wait_for_leader(script)
         others, group = _others(cluster, old_leader), old_leader.group
         target = rng.choice(others)
-        call = partial(_transfer_leadership, target=target.id)
-        transfer = partial(
-            call_api, cluster, old_leader, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id
-        )
-        # Register the calling task in ``askers``, so that the final check waits for it.
-        cluster.askers.append(
-            cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(transfer()))
-        )
+        _spawn_transfer(cluster, old_leader, target.id, f"{self.name}-hands-over")
         transfer_task = script.wait(
             lambda: _find_task(cluster, old_leader, f"-transfer-{target.id}"), 1.0, min_wait=1e-5
         )
@@ -299,8 +290,7 @@ def _disconnect_from_leader(script: FaultScript, leader: SimServer, *servers: Si
 
 def _spawn_campaign(cluster: SimCluster, server: SimServer, name: str) -> None:
     """Call ``campaign`` on ``server`` in a new task, which the final check waits for."""
-    work = partial(call_api, cluster, server, ApiCallKind.CAMPAIGN, _campaign, _RESPONSE_TIMEOUT)
-    cluster.askers.append(cluster.scheduler.spawn(name, lambda: _discard(work())))
+    spawn_call(cluster, name, server, ApiCallKind.CAMPAIGN, _campaign)
 
 
 def _find_task(cluster: SimCluster, server: SimServer, name: str) -> SimTask | None:

@@ -16,7 +16,7 @@ from ...configuration import Configuration, Suffrage
 from ...errors import NotLeaderError, RaftShutdownError, TransportError, VerificationFailedError
 from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Operation
-from ..harness.calls import ApiCall, ApiCallResult, call_api
+from ..harness.calls import ApiCall, ApiCallResult, call_api, spawn_call
 from ..sim.runtime import SimSignal
 from ..sim_kv import kv_inside
 from .base import Fault
@@ -430,23 +430,16 @@ class AskAtThaw(ThawAtCommit):
         term = raft.term
         # Responses that are in flight during the freeze may confirm this request, but must not confirm later
         # ones.
-        self._spawn(cluster, old_leader, [(ApiCallKind.VERIFY, _verify)])
+        spawn_call(cluster, self.name, old_leader, ApiCallKind.VERIFY, _verify)
         script.sleep(rng.choice([0.0, 0.001, 0.002]))
         cluster.freeze(old_leader)
         others = _others(cluster, old_leader)
         script.wait(lambda: any([self._has_taken_over(server, term, False) for server in others]), 10.0)
-        self._spawn(cluster, old_leader, self.requests(cluster, old_leader, rng))
+        for kind, call in self.requests(cluster, old_leader, rng):
+            spawn_call(cluster, self.name, old_leader, kind, call)
         script.sleep(0.001)
         cluster.thaw(old_leader)
         script.sleep(rng.choice([0.05, 0.5]))
-
-    def _spawn(
-        self, cluster: SimCluster, server: SimServer, requests: list[tuple[ApiCallKind, ApiCall]]
-    ) -> None:
-        for kind, call in requests:
-            cluster.askers.append(
-                cluster.scheduler.spawn(self.name, partial(_call, cluster, server, kind, call))
-            )
 
     def requests(
         self, cluster: SimCluster, old: SimServer, rng: random.Random
@@ -479,10 +472,6 @@ class ChangeAtThaw(AskAtThaw):
             (ApiCallKind.VERIFY, _verify),
             (ApiCallKind.READ, _read),
         ]
-
-
-def _call(cluster: SimCluster, server: SimServer, kind: ApiCallKind, call: ApiCall) -> None:
-    call_api(cluster, server, kind, call, _RESPONSE_TIMEOUT)
 
 
 def _read(raft: Raft) -> Any:
@@ -529,8 +518,7 @@ class CutWithNonvoters(CutWithChange):
         """Send a read to every server that considers itself the leader."""
         for server in cluster.servers.values():
             if leads(server):
-                work = partial(_call, cluster, server, ApiCallKind.READ, _read)
-                cluster.askers.append(cluster.scheduler.spawn("read of nonvoters", work))
+                spawn_call(cluster, "read of nonvoters", server, ApiCallKind.READ, _read)
 
 
 class DemotesItself(CutWithChange):

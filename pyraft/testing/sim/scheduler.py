@@ -113,7 +113,7 @@ class Scheduler:
         return self.random(f"{stream}/{count}")
 
     def spawn(
-        self, name: str, run: Callable[[], None], group: TaskGroup | None = None, is_internal: bool = False
+        self, name: str, run: Callable[[], object], group: TaskGroup | None = None, is_internal: bool = False
     ) -> SimTask:
         """Create a runnable task without switching to it."""
         self._spawned += 1

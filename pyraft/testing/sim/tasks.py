@@ -173,7 +173,7 @@ class SimTask(Task):
         number: int,
         name: str,
         group: TaskGroup,
-        run: Callable[[], None],
+        run: Callable[[], object],
         is_internal: bool,
     ) -> None:
         self.number = number
@@ -200,7 +200,7 @@ class SimTask(Task):
         self.waits_for: OwnedLock | None = None
         self.waits_in: TaskGroup | None = None  # the group that owns the object being waited on
         self._scheduler = scheduler
-        self._run: Callable[[], None] | None = run
+        self._run: Callable[[], object] | None = run
         self._joiners: list[SimTask] = []
 
     def start_hold(self, now: float) -> None:
