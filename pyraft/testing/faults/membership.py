@@ -17,7 +17,6 @@ from ...errors import NotLeaderError, RaftShutdownError, TransportError, Verific
 from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Operation
 from ..harness.calls import ApiCall, ApiCallResult, call_api, spawn_call
-from ..sim.runtime import SimSignal
 from ..sim_kv import kv_inside
 from .base import Fault
 from .replication import ThawAtCommit
@@ -402,17 +401,13 @@ class VerifyStates(RequestFault):
         raft = server.raft
         if raft is None or not server.is_up:
             return
-        done = SimSignal(cluster.world)
-        server.callers[done] = None  # A crash sets the signal.
 
         def work() -> None:
             with suppress(NotLeaderError, RaftShutdownError, VerificationFailedError):
                 raft.verify_state(timeout).result()  # The checker fails the run if it reports a divergence.
-            done.set()
 
-        cluster.scheduler.spawn(f"user-{server.id}-verify-state", work, server.group)
-        done.wait()  # The final checks wait for this thread, so they detect a call that never ends.
-        server.callers.pop(done, None)
+        # The final checks wait for this thread, so they detect a call that never ends.
+        cluster._run_on(server, server.group, f"user-{server.id}-verify-state", work, None)
 
 
 class AskAtThaw(ThawAtCommit):

@@ -412,8 +412,6 @@ class BaseCluster:
             return
         self.scheduler.record("stop", group.name)
         self.checker.stopping(server)
-        done = SimSignal(self.world)
-        server.callers[done] = None
         errors: list[RaftError] = []
 
         def work() -> None:
@@ -421,12 +419,8 @@ class BaseCluster:
                 raft.shutdown().result()
             except RaftError as error:
                 errors.append(error)
-            done.set()
 
-        self.scheduler.spawn(f"stop-{server.id}", work, group)
-        stopped = done.wait(timeout)
-        server.callers.pop(done, None)
-        if not stopped:
+        if not self._run_on(server, group, f"stop-{server.id}", work, timeout):
             raise TimeoutError(
                 f"{server.id} did not stop within {timeout:g} virtual s of shutdown()\n"
                 f"{self.scheduler.stacks()}"
@@ -597,6 +591,22 @@ class BaseCluster:
         self.scheduler.record("start", group.name)
         booting = self.scheduler.spawn(f"boot-{server.id}", partial(boot, self, server, group), group)
         booting.join()
+
+    def _run_on(
+        self, server: SimServer, group: TaskGroup, name: str, work: Callable[[], None], timeout: float | None
+    ) -> bool:
+        """Run ``work`` on a new thread of ``group``. Return whether it ended, or the server crashed, in time."""
+        done = SimSignal(self.world)
+        server.callers[done] = None  # A crash sets the signal.
+
+        def run() -> None:
+            work()
+            done.set()
+
+        self.scheduler.spawn(name, run, group)
+        in_time = done.wait(timeout)
+        server.callers.pop(done, None)
+        return in_time
 
     def _explain(self, failure: BaseException) -> None:
         """Add a note to ``failure`` with the seed, the cluster's state and the latest events."""
