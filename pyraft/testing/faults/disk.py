@@ -54,13 +54,9 @@ class FailingDisk(Fault):
         cluster.revive_all()
 
 
-def _members(cluster: SimCluster) -> list[SimServer]:
-    return [server for server in cluster.servers.values() if cluster.checker.members.find(server.id)]
-
-
 def _can_lose_disk(cluster: SimCluster) -> bool:
     """Return whether the cluster can survive the loss of any single server's disk."""
-    servers, checker = _members(cluster), cluster.checker
+    servers, checker = cluster.checker.voter_sets.member_servers(), cluster.checker
     return len(servers) >= 3 and all(map(checker.has_intact_state, servers)) and checker.can_lose_disk()
 
 
@@ -87,7 +83,7 @@ class LostDisk(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         if not _can_lose_disk(cluster):
             return
-        server = rng.choice(_members(cluster))
+        server = rng.choice(cluster.checker.voter_sets.member_servers())
         corruption = rng.choice(["bit flip", "misdirected write", "lost write", "truncation", "wipe", "wipe"])
         if corruption == "wipe":
             self._replace(cluster, server)
@@ -117,7 +113,7 @@ class DamagedSnapshot(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         if not _can_lose_disk(cluster):
             return
-        server = rng.choice(_members(cluster))
+        server = rng.choice(cluster.checker.voter_sets.member_servers())
         corrupted = server.disk.corrupt_snapshot()
         if corrupted:
             cluster.scheduler.record("damaged snapshot", server.id, corrupted)

@@ -9,10 +9,10 @@ from .membership import _campaign, _read, _verify
 from .targeted import (
     FaultScript,
     TargetedFault,
+    _has_taken_over,
     _leader_after,
     _others,
     _term,
-    _term_at,
     _wait_for_leader,
     leads,
 )
@@ -158,7 +158,7 @@ class AskFormerLeader(TargetedFault):
             script.sleep(0.5)
             return
         script.cut_off(old_leader)
-        script.wait(lambda: any([_has_committed_as_leader(server, term) for server in others]), 2.0)
+        script.wait(lambda: any([_has_taken_over(server, term) for server in others]), 2.0)
         if leads(old_leader):
             script.record("sends reads to the former leader", old_leader.id)
             _spawn_reads(cluster, old_leader, self.name, rng.choice([1, 3]))
@@ -178,13 +178,6 @@ def _is_candidate(server: SimServer, term: int) -> bool:
     if raft is None or not server.is_up:
         return False
     return raft.state is RaftState.CANDIDATE or leads(server, term)
-
-
-def _has_committed_as_leader(server: SimServer, term: int) -> bool:
-    """Return whether the server leads a term above ``term`` and has committed an entry from such a term."""
-    return (
-        leads(server, term) and server.raft is not None and _term_at(server, server.raft.commit_index) > term
-    )
 
 
 def _spawn_reads(cluster: SimCluster, server: SimServer, name: str, times: int) -> None:

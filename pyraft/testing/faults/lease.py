@@ -17,11 +17,11 @@ from ...core.state.node_state import RaftState
 from ...errors import RaftError
 from ..checkers.futures import ApiCallKind
 from ..harness.calls import spawn_call
-from .election import AskNewLeader, _has_committed_as_leader, _spawn_reads, _spawn_transfer
+from .election import AskNewLeader, _spawn_reads, _spawn_transfer
 from .membership import _campaign
 from .network import links_between
 from .process import MAX_DRIFT
-from .targeted import FaultScript, TargetedFault, _others, _term, _wait_for_leader, leads
+from .targeted import FaultScript, TargetedFault, _has_taken_over, _others, _term, _wait_for_leader, leads
 lazy from ..cluster import SimCluster, SimServer
 lazy from ..sim.tasks import SimTask
 
@@ -39,9 +39,7 @@ class LeaseFault(TargetedFault):
         """Send reads to the old leader as soon as a new leader has committed an entry, or after ``seconds``."""
         term = _term(old_leader)
         script.record("waits for another leader", self.name, old_leader.id)
-        script.wait(
-            lambda: any([_has_committed_as_leader(server, term) for server in others]), seconds, min_wait=1e-4
-        )
+        script.wait(lambda: any([_has_taken_over(server, term) for server in others]), seconds, min_wait=1e-4)
         if leads(old_leader):
             _spawn_reads(script.cluster, old_leader, self.name, 2)
         script.sleep(0.05)
@@ -101,7 +99,7 @@ class SleepingLeader(LeaseFault):
             return
         term, others = _term(old_leader), _others(cluster, old_leader)
         cluster.freeze(old_leader)
-        script.wait(lambda: any([_has_committed_as_leader(server, term) for server in others]), 10.0)
+        script.wait(lambda: any([_has_taken_over(server, term) for server in others]), 10.0)
         script.record("waits for another leader", self.name, old_leader.id)
         _spawn_reads(cluster, old_leader, self.name, 2)
         script.sleep(0.001)

@@ -18,24 +18,15 @@ from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Operation
 from ..harness.calls import ApiCall, ApiCallResult, call_api, spawn_call
 from ..sim_kv import kv_inside
-from .base import Fault
+from .base import Fault, _RunFlag
 from .replication import ThawAtCommit
-from .targeted import FaultScript, _others, _wait_for_leader, leads
+from .targeted import FaultScript, _has_taken_over, _others, _wait_for_leader, leads
 from .threads import CutWithChange
 lazy from ...raft import Raft
 lazy from ..cluster import SimCluster, SimServer
 
 _MAX_EXTRA_SERVERS = 3  # maximum number of servers that Churn adds
 _RESPONSE_TIMEOUT = 4.0  # virtual seconds that an operator waits for a response
-
-
-class _InjectionState:
-    """The state shared by the threads of one injection."""
-
-    def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
-        self.cluster = cluster
-        self.rng = rng
-        self.is_healed = False
 
 
 class RequestFault(Fault):
@@ -45,28 +36,29 @@ class RequestFault(Fault):
     intervals: tuple[float, ...] = (0.05, 0.3, 1.0)  # possible mean intervals between requests, in seconds
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._injection = _InjectionState(cluster, rng)
+        self._injection = _RunFlag()
         self._count = 0
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._injection = injection = _InjectionState(cluster, rng)
+        self._injection = injection = _RunFlag()
         for _ in range(rng.randint(1, self.max_threads)):
             self._count += 1
             name = f"{self.name}-{self._count}"
             interval, thread_rng = rng.choice(self.intervals), random.Random(rng.random())
-            cluster.askers.append(
-                cluster.scheduler.spawn(name, partial(self._work, injection, name, interval, thread_rng))
-            )
+            work = partial(self._work, cluster, injection, name, interval, thread_rng)
+            cluster.askers.append(cluster.scheduler.spawn(name, work))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._injection.is_healed = True
+        self._injection.on = False
 
-    def _work(self, injection: _InjectionState, name: str, interval: float, rng: random.Random) -> None:
+    def _work(
+        self, cluster: SimCluster, injection: _RunFlag, name: str, interval: float, rng: random.Random
+    ) -> None:
         while True:
-            injection.cluster.scheduler.sleep(rng.expovariate(1.0) * interval)
-            if injection.is_healed:
+            cluster.scheduler.sleep(rng.expovariate(1.0) * interval)
+            if not injection.on:
                 return
-            self.send_request(injection.cluster, name, rng)
+            self.send_request(cluster, name, rng)
 
     @abstractmethod
     def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
@@ -139,43 +131,17 @@ class Churn(RequestFault):
         return cluster.checker.voter_sets.is_forgotten(server.id)
 
     def _add(self, cluster: SimCluster, server: SimServer, rng: random.Random) -> None:
-        id, address = server.id, server.address
-        if rng.random() < 0.7:
-            self._change(
-                cluster,
-                rng,
-                id,
-                lambda raft, prev_index, timeout: raft.add_voter(id, address, prev_index, timeout),
-            )
-        else:
-            self._change(
-                cluster,
-                rng,
-                id,
-                lambda raft, prev_index, timeout: raft.add_nonvoter(id, address, prev_index, timeout),
-            )
+        add = Raft.add_voter if rng.random() < 0.7 else Raft.add_nonvoter
+        self._request_addition(cluster, rng, add, server.id, server.address)
 
     def _promote(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
         nonvoters = [member for member in members.servers if member.suffrage is not Suffrage.VOTER]
         if nonvoters:
             chosen = rng.choice(nonvoters)
-            id, address = chosen.id, chosen.address
-            self._change(
-                cluster,
-                rng,
-                id,
-                lambda raft, prev_index, timeout: raft.add_voter(id, address, prev_index, timeout),
-            )
+            self._request_addition(cluster, rng, Raft.add_voter, chosen.id, chosen.address)
 
     def _demote(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
-        id = self._any_voter(cluster, members, rng)
-        force = forces_change(cluster)
-        self._change(
-            cluster,
-            rng,
-            id,
-            lambda raft, prev_index, timeout: raft.demote_voter(id, prev_index, timeout, force=force),
-        )
+        self._request_removal(cluster, rng, Raft.demote_voter, self._any_voter(cluster, members, rng))
 
     def _remove(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
         nonvoters = [member.id for member in members.servers if member.suffrage is not Suffrage.VOTER]
@@ -185,13 +151,18 @@ class Churn(RequestFault):
             id = rng.choice(nonvoters)
         else:
             return
+        self._request_removal(cluster, rng, Raft.remove_server, id)
+
+    def _request_addition(
+        self, cluster: SimCluster, rng: random.Random, add: Callable[..., Any], id: str, address: str
+    ) -> None:
+        self._change(cluster, rng, id, lambda raft, *limits: add(raft, id, address, *limits))
+
+    def _request_removal(
+        self, cluster: SimCluster, rng: random.Random, remove: Callable[..., Any], id: str
+    ) -> None:
         force = forces_change(cluster)
-        self._change(
-            cluster,
-            rng,
-            id,
-            lambda raft, prev_index, timeout: raft.remove_server(id, prev_index, timeout, force=force),
-        )
+        self._change(cluster, rng, id, lambda raft, *limits: remove(raft, id, *limits, force=force))
 
     def _any_voter(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> str:
         leader = cluster.current_leader()
@@ -429,7 +400,7 @@ class AskAtThaw(ThawAtCommit):
         script.sleep(rng.choice([0.0, 0.001, 0.002]))
         cluster.freeze(old_leader)
         others = _others(cluster, old_leader)
-        script.wait(lambda: any([self._has_taken_over(server, term, False) for server in others]), 10.0)
+        script.wait(lambda: any([_has_taken_over(server, term) for server in others]), 10.0)
         for kind, call in self.requests(cluster, old_leader, rng):
             spawn_call(cluster, self.name, old_leader, kind, call)
         script.sleep(0.001)

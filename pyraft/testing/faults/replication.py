@@ -17,6 +17,7 @@ from .targeted import (
     FaultScript,
     TargetedFault,
     _first_uncommitted,
+    _has_taken_over,
     _has_uncommitted,
     _is_ahead_of,
     _last_term,
@@ -133,16 +134,9 @@ class ThawAtCommit(TargetedFault):
         cluster.freeze(old_leader)
         others = _others(cluster, old_leader)
         early = rng.random() < 0.3
-        script.wait(lambda: any([self._has_taken_over(server, term, early) for server in others]), 10.0)
+        script.wait(lambda: any([_has_taken_over(server, term, early) for server in others]), 10.0)
         cluster.thaw(old_leader)
         script.sleep(rng.choice([0.05, 0.5]))
-
-    @staticmethod
-    def _has_taken_over(server: SimServer, term: int, early: bool) -> bool:
-        if not leads(server, term) or server.raft is None:
-            return False
-        commit = server.raft.commit_index
-        return early or _term_at(server, commit) > term
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():

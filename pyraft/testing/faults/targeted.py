@@ -163,6 +163,14 @@ def leads(server: SimServer, after_term: int = 0) -> bool:
     return server.is_up and raft is not None and raft.state is RaftState.LEADER and raft.term > after_term
 
 
+def _has_taken_over(server: SimServer, term: int, early: bool = False) -> bool:
+    """Return whether the server leads a term above ``term`` and, unless ``early``, has committed in such a term."""
+    if not leads(server, term) or server.raft is None:
+        return False
+    commit = server.raft.commit_index
+    return early or _term_at(server, commit) > term
+
+
 def _term(server: SimServer) -> int:
     return server.raft.term if server.raft is not None else 0
 

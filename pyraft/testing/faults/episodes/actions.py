@@ -6,6 +6,7 @@ An ``Action`` does not wait for the response. It returns the server that the req
 from collections.abc import Callable
 from random import Random
 
+from ....raft import Raft
 from ...checkers.futures import ApiCallKind
 from ..membership import forces_change
 from .stage import Stage
@@ -69,14 +70,8 @@ def _remove_voter(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     server = leader if rng.random() < 0.3 else rng.choice(stage.voters())
     id, seconds = server.id, rng.choice([None, _request_timeout(stage)])
     force = forces_change(stage.cluster)
-    if rng.random() < 0.6:
-        stage.call(
-            leader, ApiCallKind.CHANGE, lambda raft: raft.remove_server(id, timeout=seconds, force=force)
-        )
-    else:
-        stage.call(
-            leader, ApiCallKind.CHANGE, lambda raft: raft.demote_voter(id, timeout=seconds, force=force)
-        )
+    remove = Raft.remove_server if rng.random() < 0.6 else Raft.demote_voter
+    stage.call(leader, ApiCallKind.CHANGE, lambda raft: remove(raft, id, timeout=seconds, force=force))
     return server
 
 
