@@ -5,7 +5,6 @@ act, for example because its threads were delayed, is "excused" and does not cou
 """
 
 import re
-from collections.abc import Callable
 from functools import lru_cache
 from typing import Protocol
 
@@ -22,7 +21,7 @@ from .coverage import CoverageObserver
 from .futures import ApiCallChecker
 from .membership import ForeignLogChecker
 from .shutdown import ShutdownChecker
-from .state import ClusterView, Instant, Observations
+from .state import Checker, ClusterView, Instant, Observations
 
 _TICK = 0.05  # Virtual seconds between checks. Checks run only when a server sends a request.
 _SLOWEST_CLOCK = 0.9  # A lower bound on the rate of a simulated clock, relative to true time.
@@ -46,7 +45,7 @@ class _Checkers(Observations, Protocol):
     shutdowns: ShutdownChecker
 
 
-class Timekeeper:
+class Timekeeper(Checker[_Checkers]):
     """Records how long each server was delayed, and when each leader had responses from a quorum.
 
     The project's own tests use a subclass that also checks pyraft's deadlines, such as those for stepping down.
@@ -56,12 +55,8 @@ class Timekeeper:
         is_suspended: Whether the servers' timeouts differ from the cluster's, so that no deadline is known.
     """
 
-    def __init__(
-        self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
-    ) -> None:
-        self._checker = checker
-        self._cluster = cluster
-        self._on_violation = on_violation
+    def __init__(self, checker: _Checkers, cluster: ClusterView) -> None:
+        super().__init__(checker, cluster)
         self._excused: dict[str, float] = {}
         self._was_excused: dict[str, bool] = {}
         self._responses: dict[str, dict[str, Instant]] = {}  # Each peer's latest response, by leader.

@@ -35,16 +35,14 @@ _STOP_TIMEOUT = 3.0  # Seconds for a server's threads to exit after it stops its
 class TimingChecker(Timekeeper):
     """Periodically checks the deadlines of every server."""
 
-    def __init__(
-        self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
-    ) -> None:
-        super().__init__(checker, cluster, on_violation)
+    def __init__(self, checker: _Checkers, cluster: ClusterView) -> None:
+        super().__init__(checker, cluster)
         # Each server's latest reason to reset its election timer.
         self._timer_resets: dict[str, Instant] = {}
         self._deferring: set[str] = set()  # The servers that have had a reason to campaign last.
         self._down: dict[str, tuple[TaskGroup, Instant]] = {}  # Servers that stopped themselves.
-        self._availability = AvailabilityChecker(checker, cluster, on_violation)
-        self._stalled_disks = StalledDiskChecker(cluster, on_violation)
+        self._availability = AvailabilityChecker(checker, cluster, checker.violate)
+        self._stalled_disks = StalledDiskChecker(cluster, checker.violate)
         # The time since which each leader has been a non-voter.
         self._non_voter_since: dict[str, Instant] = {}
         # The leader's clock at its latest request, by (leader, peer).
