@@ -129,7 +129,7 @@ class Recorder:
     def _sent(self, src: str, dst: str, message: AnyRequest | AnyResponse, idle: bool) -> None:
         source, target = src.split(":")[0], dst.split(":")[0]
         self._poll_server(source)
-        summary = self._without_preemption(lambda: format_message(message))
+        summary = self._scheduler.without_preemption(lambda: format_message(message))
         sent = self._scheduler.time, self._count
         traced = TracedMessage(self._count, source, target, summary, idle, sent)
         traced.is_rejection = isinstance(message, AppendEntriesResponse) and not message.success
@@ -140,7 +140,9 @@ class Recorder:
 
     def disk_changed(self, server: str, transaction: Transaction) -> None:
         self._poll_server(server)
-        self._add("write", server, self._without_preemption(lambda: format_transaction(transaction)))
+        self._add(
+            "write", server, self._scheduler.without_preemption(lambda: format_transaction(transaction))
+        )
 
     def snapshot_stored(self, server: str, snapshot: StoredSnapshot) -> None:
         meta = snapshot.meta
@@ -166,7 +168,7 @@ class Recorder:
     def _poll_server(self, id: str) -> None:
         server = self._cluster.servers[id]
         if server.raft is not None and server.is_up:
-            self._without_preemption(lambda: self._record_changes(server))
+            self._scheduler.without_preemption(lambda: self._record_changes(server))
 
     def _record_changes(self, server: SimServer) -> None:
         raft = server.raft
@@ -179,15 +181,6 @@ class Recorder:
         if commit != previous:
             self._commits[server.group.name] = commit
             self._add("commit", server.id, f"commit index #{commit}")
-
-    def _without_preemption(self, call: Callable[[], Any]) -> Any:
-        """Call a function that runs production code, with line preemption suspended."""
-        scheduler = self._scheduler
-        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
-        try:
-            return call()
-        finally:
-            scheduler.preemption_suspended = was_suspended
 
     def _add(self, kind: str, server: str, summary: str, message: TracedMessage | None = None) -> None:
         scheduler = self._scheduler

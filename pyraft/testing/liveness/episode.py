@@ -185,12 +185,7 @@ class EpisodeChecks:
 
     def _first_unmet(self, unmet: Callable[[], Iterable[str]]) -> str | None:
         """Return the first unmet condition. Preemption is suspended so that no server stops during the check."""
-        scheduler = self._cluster.scheduler
-        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
-        try:
-            return next(iter(unmet()), None)
-        finally:
-            scheduler.preemption_suspended = was_suspended
+        return self._cluster.scheduler.without_preemption(lambda: next(iter(unmet()), None))
 
     def _fail(self, invariant: str, description: str) -> None:
         self._cluster.checker.violate(invariant, description)

@@ -25,11 +25,11 @@ def check_count(name: str, number: Any, example: int) -> None:
         raise ConfigError(f"{name} must be a positive integer such as {example}, got {number!r}")
 
 
-def check_rate(rate: Any) -> None:
-    """Raise ConfigError unless ``rate`` is a positive, finite number."""
-    is_number = isinstance(rate, int | float) and not isinstance(rate, bool)
-    if not is_number or not 0 < rate < inf:
-        raise ConfigError(f"rate must be a positive number of operations per second, got {rate!r}")
+def check_positive(name: str, number: Any, unit: str) -> None:
+    """Raise ConfigError unless ``number`` is positive and finite."""
+    is_number = isinstance(number, int | float) and not isinstance(number, bool)
+    if not is_number or not 0 < number < inf:
+        raise ConfigError(f"{name} must be a positive number of {unit}, got {number!r}")
 
 
 def check_probability(name: str, probability: Any) -> None:

@@ -11,7 +11,6 @@ from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
 from random import Random
-from types import TracebackType
 from typing import Any
 
 from ...runtime.threads import Inbox, Runtime, Signal, Task
@@ -320,12 +319,7 @@ class SimLock(AbstractContextManager[Any]):
         scheduler.switch()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         scheduler = self._runtime.scheduler
         if scheduler.current.killed:
             raise Killed

@@ -239,6 +239,14 @@ class Scheduler:
             self.record("failure", repr(error))
             self._driver_ready = True
 
+    def without_preemption[T](self, call: Callable[[], T]) -> T:
+        """Call a function that runs production code, with line preemption suspended."""
+        was_suspended, self.preemption_suspended = self.preemption_suspended, True
+        try:
+            return call()
+        finally:
+            self.preemption_suspended = was_suspended
+
     def guard_modules(self, names: Iterable[str]) -> None:
         """Also guard the names that these modules bound with ``from ... import`` (see ``determinism.py``)."""
         new = [name for name in names if name not in self._guarded_modules]

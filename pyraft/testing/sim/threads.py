@@ -92,10 +92,8 @@ def _pin_current_thread() -> None:
     if _cpu is None:
         cpus = sorted(os.sched_getaffinity(0))
         _cpu = cpus[os.getpid() % len(cpus)]
-    try:
+    with suppress(OSError):  # a container may forbid this, which only costs speed
         os.sched_setaffinity(0, {_cpu})
-    except OSError:
-        pass  # a container may forbid this, which only costs speed
 
 
 def _use_batch_scheduling() -> None:
