@@ -3,15 +3,16 @@
 import os
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO, Protocol
+from typing import BinaryIO
 
 from ..._util.checksums import crc64
 from ..._util.fs import DISK_FULL, sync_directory, sync_file
 from ...errors import RaftError, StorageError, StoreFullError
+from ...runtime.process import ForkGuard
 from ..base import SnapshotMeta, SnapshotSink
 from .meta import META, REMEDY, STATE, drop, encode_meta, open_file, temporary_path
 from .reader import PIECE_BYTES, ExpectedFile, open_checked
@@ -21,25 +22,15 @@ _UNBUFFERED_BYTES = 64 * 1024
 _WRITEBACK_BYTES = 2 * 1024 * 1024
 
 
-class SinkOwner(Protocol):
-    """The methods that a sink needs from the store that created it."""
-
-    def check_process(self) -> None:
-        """Raise ForkedProcessError in a forked child."""
-
-    @property
-    def is_foreign_process(self) -> bool:
-        """Whether this process is a forked child, which must not modify the files."""
-
-    def reap(self) -> None:
-        """Delete the snapshots that the new one supersedes."""
-
-
 class FileSink(SnapshotSink):
     """A snapshot that is being written to disk. Use it from one thread at a time."""
 
-    def __init__(self, store: SinkOwner, folder: Path, meta: SnapshotMeta) -> None:
-        self._store = store
+    def __init__(
+        self, folder: Path, meta: SnapshotMeta, fork_guard: ForkGuard, reap: Callable[[], None]
+    ) -> None:
+        """Create the state file. ``reap`` deletes the snapshots that this one supersedes once it is complete."""
+        self._fork_guard = fork_guard
+        self._reap = reap
         self._folder = folder
         self._unfinished = temporary_path(folder)
         self._meta = meta
@@ -107,7 +98,7 @@ class FileSink(SnapshotSink):
             self._renamed = True
             self._make_name_durable()
         self._closed = True
-        self._store.reap()
+        self._reap()
 
     def _make_name_durable(self) -> None:
         try:
@@ -121,7 +112,7 @@ class FileSink(SnapshotSink):
             ) from error
 
     def cancel(self) -> None:
-        if self._closed or self._error is not None or self._store.is_foreign_process:
+        if self._closed or self._error is not None or self._fork_guard.is_child:
             return
         self._abort(RaftError(f"the snapshot {self.id} was canceled. Create a new one"))
 
@@ -130,7 +121,7 @@ class FileSink(SnapshotSink):
             self._close_file()
 
     def _check_open(self) -> None:
-        self._store.check_process()
+        self._fork_guard.check("the snapshot store")
         if self._closed:
             raise RaftError(f"the snapshot {self.id} is closed and cannot be written to")
         if self._error is not None:
