@@ -123,16 +123,14 @@ def _check_model(model: Any) -> None:
             raise ConfigError(f"model must implement {method}(), got {model!r}; see pyraft.testing.Model")
 
 
+@dataclass(eq=False, slots=True)
 class _Node:
     """A call or return event in the linked list of operations that are not yet linearized."""
 
-    __slots__ = ("match", "next", "number", "previous")
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-        self.match: _Node | None = None  # For a call, the matching return.
-        self.previous: _Node | None = None
-        self.next: _Node | None = None
+    number: int
+    match: _Node | None = None  # For a call, the matching return.
+    previous: _Node | None = None
+    next: _Node | None = None
 
 
 class _Search:
