@@ -10,7 +10,7 @@ from contextlib import ExitStack, redirect_stderr, redirect_stdout, suppress
 import pytest
 
 from pyraft.cli import main
-from pyraft.cli.main import _STATUS_COLUMNS
+from pyraft.cli.main import STATUS_COLUMNS
 from pyraft.cli.output import print_table, print_wrapped, terminal_width
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
@@ -69,7 +69,7 @@ def test_a_terminal_shows_every_column_and_the_verdict(cluster):
     for flags in ([], ["--strict"]):
         lines = wait_for_status(cluster[0], *flags, shows=PASSED)
         assert max(map(len, lines)) <= 100
-        assert ["ID", *columns(lines)] == [name for name in _STATUS_COLUMNS if name != "CODE"]
+        assert ["ID", *columns(lines)] == [name for name in STATUS_COLUMNS if name != "CODE"]
         assert lines[-1] == PASSED
 
 
@@ -91,7 +91,7 @@ def test_scripts_get_one_table_or_json_and_no_verdict(cluster, capsys):
     main(["status", "--strict", "--servers", cluster[0].clients])
     piped = capsys.readouterr().out.splitlines()
 
-    assert piped[0].split() == sizeless[0].split() == [name for name in _STATUS_COLUMNS if name != "CODE"]
+    assert piped[0].split() == sizeless[0].split() == [name for name in STATUS_COLUMNS if name != "CODE"]
     assert "strict check" not in "".join(as_json + sizeless + piped)
 
 
