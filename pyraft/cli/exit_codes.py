@@ -1,5 +1,8 @@
 """The exit codes of the commands, and the error that carries one."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from .._program.exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE
 
 __all__ = ["CORRUPT", "INTERRUPTED", "NEGATIVE", "NOT_APPLIED", "SUCCESS", "UNKNOWN", "USAGE", "ExitError"]
@@ -14,3 +17,12 @@ class ExitError(Exception):
     def __init__(self, code: int, text: str = "") -> None:
         super().__init__(text)
         self.code = code
+
+
+@contextmanager
+def exit_with(code: int, *kinds: type[Exception]) -> Iterator[None]:
+    """Exit with ``code`` and the error's own text if the block raises one of ``kinds``."""
+    try:
+        yield
+    except kinds as error:
+        raise ExitError(code, str(error)) from error
