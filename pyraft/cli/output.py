@@ -38,6 +38,11 @@ def print_json(value: Any) -> None:
     print_out(json.dumps(value))
 
 
+def print_result(options: Namespace, fields: dict[str, Any], text: str) -> None:
+    """Print ``fields`` if ``--json`` was given, and otherwise ``text``."""
+    print_out(json.dumps(fields) if options.json else text)
+
+
 def print_streaming(line: str | dict[str, Any]) -> None:
     """Print one line of a long or endless output. A dict is printed as JSON.
 
