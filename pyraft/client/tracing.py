@@ -56,10 +56,8 @@ class GuardedSpan:
             block = self._start()
             span = block.__enter__()
         except Exception:
-            from opentelemetry.trace import INVALID_SPAN
-
             _log.exception("failed to start a span")
-            return INVALID_SPAN
+            return trace.INVALID_SPAN
         self._block = block
         return span
 
