@@ -144,14 +144,12 @@ def _has_started(member: _Member) -> bool:
 
 
 def _is_ready(member: _Member) -> bool:
-    connection = HTTPConnection(member.clients, timeout=_START_SECONDS)
-    try:
-        connection.request("GET", "/v1/ready")
-        return connection.getresponse().status == 200
-    except OSError, HTTPException:
-        return False
-    finally:
-        connection.close()
+    with closing(HTTPConnection(member.clients, timeout=_START_SECONDS)) as connection:
+        try:
+            connection.request("GET", "/v1/ready")
+            return connection.getresponse().status == 200
+        except OSError, HTTPException:
+            return False
 
 
 def _log_tail(member: _Member, count: int = 5) -> str:

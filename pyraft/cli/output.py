@@ -10,9 +10,9 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from math import inf
 from textwrap import fill
-from types import TracebackType
 from typing import Any, BinaryIO, TextIO, cast
 
 from .._util.fs import occupy_standard_streams
@@ -197,7 +197,7 @@ def print_safely(text: str, stream: TextIO, end: str = "\n") -> None:
         discard_output(stream)
 
 
-class ProgressLine:
+class ProgressLine(AbstractContextManager["ProgressLine", None]):
     """A counter that shows a progress line on standard error if that is a terminal."""
 
     def __init__(
@@ -223,15 +223,7 @@ class ProgressLine:
         self._done = 0
         self._printed_at = 0.0
 
-    def __enter__(self) -> ProgressLine:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._clear()
 
     def _clear(self) -> None:

@@ -4,7 +4,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from types import FrameType
 lazy import tempfile
 
@@ -22,7 +22,7 @@ class ProgramInterrupt(KeyboardInterrupt):
     """The program of ``pyraft lock`` died of a Ctrl-C that reached only its own process group."""
 
 
-class CtrlC:
+class CtrlC(AbstractContextManager["CtrlC", None]):
     """A context manager that ends the process with SIGINT if Ctrl-C has interrupted the block.
 
     A shell stops its script only if it has received the SIGINT too, and the command dies of that signal.
@@ -37,9 +37,6 @@ class CtrlC:
         if is_enabled and IS_UNIX and _has_terminal():
             # A signal handler in Python cannot tell whether the terminal sent the signal.
             self._witness = lock_exec.Witness(os.getpgrp())
-
-    def __enter__(self) -> CtrlC:
-        return self
 
     def __exit__(self, *_: object) -> None:
         if self._witness is None:
