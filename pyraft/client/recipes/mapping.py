@@ -386,9 +386,7 @@ class MappingCache(ChangeStream):
     """The cached keys under a prefix. The mapping's own writes are added before the watch reports them."""
 
     def __init__(self, context: ClientContext, prefix: str) -> None:
-        super().__init__(
-            context.runtime, context.new_transport(), context.endpoints, prefix, None, context.timeout
-        )
+        super().__init__(context, prefix, None, context.timeout)
         self.is_ready = False
         self.popping: dict[str, object] = {}
         """The keys that calls of ``popitem`` in this process are removing, each with a token of its call."""

@@ -2,7 +2,7 @@
 
 from abc import abstractmethod
 from base64 import b64decode
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
@@ -10,9 +10,7 @@ from ...errors import ConfigError, ForkedProcessError, RaftError
 from ...store.changes import Changes, Entry
 from ..futures import ClientFuture
 from ..http.events import EventStream
-lazy from ...runtime import Runtime
-lazy from ..http.endpoints import EndpointPool
-lazy from ..http.transport import HttpTransport
+lazy from ..context import ClientContext
 
 
 class Watch:
@@ -73,15 +71,8 @@ class Watch:
 class ChangeStream(EventStream):
     """An event stream of the changes to the keys under a prefix."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        transport: HttpTransport,
-        endpoints: EndpointPool,
-        prefix: str,
-        after: str | None,
-        timeout: float,
-    ) -> None:
+    def __init__(self, context: ClientContext, prefix: str, after: str | None, timeout: float) -> None:
+        runtime, transport, endpoints = context.runtime, context.new_transport(), context.endpoints
         description = f"the watch of prefix {prefix!r:.200}"
         super().__init__(
             runtime, transport, endpoints, "pyraft-client-watch", description=description, warn_after=timeout
@@ -132,20 +123,11 @@ class ChangeStream(EventStream):
 class WatchStream(ChangeStream):
     """The stream behind a ``Watch``. Undelivered batches are coalesced, so no backlog builds up."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        transport: HttpTransport,
-        endpoints: EndpointPool,
-        prefix: str,
-        after: str | None,
-        timeout: float,
-        new_future: Callable[[], ClientFuture[Changes | None]],
-    ) -> None:
-        super().__init__(runtime, transport, endpoints, prefix, after, timeout)
+    def __init__(self, context: ClientContext, prefix: str, after: str | None, timeout: float) -> None:
+        super().__init__(context, prefix, after, timeout)
         self.cursor = after
-        self._lock = runtime.lock()
-        self._new_future = new_future
+        self._lock = context.runtime.lock()
+        self._new_future = context.new_future
         self._pending = PendingChanges()
         self._pending_cursor = self._next_cursor = after
         self._next: ClientFuture[Changes | None] | None = None
@@ -168,7 +150,7 @@ class WatchStream(ChangeStream):
         with self._lock:
             future = self._next
             if future is None:
-                future = self._next = self._new_future()
+                future = self._next = self._new_future("watch")
                 if (changes := self._pending.take()) is not None:
                     self._next_cursor = self._pending_cursor
                     future.finish(changes)
