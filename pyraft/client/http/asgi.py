@@ -45,22 +45,19 @@ class AsgiTransport(HttpTransport):
 
     def stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
         with self._using_loop():
-            yield from self._stream(request, idle_timeout)
-
-    def _stream(self, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
-        exchange = _Exchange(request)
-        running = self._loop.create_task(_run_app(self._app, exchange))
-        try:
-            rest = b""
-            while (chunk := self._run(exchange.chunks.get, idle_timeout)) is not None:
-                *lines, rest = (rest + chunk).split(b"\n")
-                if exchange.status == 200:
-                    yield from (line + b"\n" for line in lines)
-            if exchange.status != 200:
-                raise StatusError(exchange.response())
-        finally:
-            running.cancel()
-            self._loop.run_until_complete(asyncio.wait([running]))
+            exchange = _Exchange(request)
+            running = self._loop.create_task(_run_app(self._app, exchange))
+            try:
+                rest = b""
+                while (chunk := self._run(exchange.chunks.get, idle_timeout)) is not None:
+                    *lines, rest = (rest + chunk).split(b"\n")
+                    if exchange.status == 200:
+                        yield from (line + b"\n" for line in lines)
+                if exchange.status != 200:
+                    raise StatusError(exchange.response())
+            finally:
+                running.cancel()
+                self._loop.run_until_complete(asyncio.wait([running]))
 
     def interrupt(self) -> None:
         task = self._task

@@ -167,7 +167,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
         """Set several keys atomically."""
         self._check_can_block()
         if puts := self._encode({**dict(other), **more}):
-            self._cache.record_puts(puts, self._client.write(puts).result())
+            self._cache.record_write(puts, [], self._client.write(puts).result())
 
     def load(self) -> RaftFuture[ReplicatedDict]:
         """Return a future that resolves to this mapping once its reads no longer block.
@@ -221,8 +221,9 @@ class ReplicatedDict(MutableMapping[str, Any]):
         value = self._codec.encode(default)
         while True:
             try:
-                self._cache.record_puts(
+                self._cache.record_write(
                     {self._full_key(key): value},
+                    [],
                     self._client.put(self._full_key(key), value, expect=0).result(),
                 )
                 return default
@@ -244,8 +245,8 @@ class ReplicatedDict(MutableMapping[str, Any]):
         while (entry := self._client.get(full_key).result()) is not None:
             value = self._decode(entry)
             with suppress(ConflictError):  # Retry if another client changed the key.
-                self._cache.record_delete(
-                    full_key, self._client.write({}, [full_key], {full_key: entry.revision}).result()
+                self._cache.record_write(
+                    {}, [full_key], self._client.write({}, [full_key], {full_key: entry.revision}).result()
                 )
                 return value
         if default is _MISSING:
@@ -283,7 +284,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
             keys = [entry.key for entry in page]
             if revision := self._client.write({}, keys).result():
                 for key in keys:
-                    self._cache.record_delete(key, revision)
+                    self._cache.record_write({}, [key], revision)
             last = keys[-1]
 
     def items(self) -> ItemsView[str, Any]:
@@ -517,17 +518,9 @@ class MappingCache(ChangeStream):
             entries = [*self._current().values()]
         return sorted(entries)
 
-    def record_puts(self, puts: Mapping[str, bytes], revision: int) -> None:
-        """Record committed puts by this mapping."""
-        self.record_write(puts, [], revision)
-
     def record_write(self, puts: Mapping[str, bytes], deletes: list[str], revision: int) -> None:
         """Record a committed write by this mapping."""
         self._merge({key: Entry(key, value, revision) for key, value in puts.items()}, deletes, revision)
-
-    def record_delete(self, key: str, revision: int) -> None:
-        """Record a committed deletion by this mapping."""
-        self._merge({}, [key], revision)
 
     def on_changes(self, changes: Changes) -> None:
         if changes.is_full:

@@ -139,8 +139,8 @@ def test_mapping_drops_its_local_writes_and_deletes_from_the_old_cluster(start, 
     cluster.
     """
     client, table = follow_old_keys(start)
-    table._cache.record_puts({"k/lost": b"1"}, 1000)
-    table._cache.record_delete("k/new/0", 1000)
+    table._cache.record_write({"k/lost": b"1"}, [], 1000)
+    table._cache.record_write({}, ["k/new/0"], 1000)
     recreate_cluster(start, tmp_path)
     assert_follows_new_cluster(start, client, table)
 

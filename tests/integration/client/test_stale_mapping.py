@@ -60,8 +60,8 @@ def test_stale_entries_are_refreshed_show_own_writes_and_give_way_to_the_watch()
 
         assert read(a) == [a]
         eventually(lambda: read(a, b, c) == [a, b, c], "the entries are read again")
-        cache.record_puts({"a": b"new"}, 6)
-        cache.record_delete("b", 7)
+        cache.record_write({"a": b"new"}, [], 6)
+        cache.record_write({}, ["b"], 7)
         assert cache.entries(0) == {"a": Entry("a", b"new", 6), "c": c}
 
         cache.on_changes(Changes(8, {"a": Entry("a", b"new", 6)}, [], True))

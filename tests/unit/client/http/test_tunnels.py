@@ -53,7 +53,7 @@ def test_discovered_addresses(servers, token, expected, is_cli):
     ):
         context = client._context
         (configured,) = context.endpoints.all
-        context._new_transport = lambda: SimpleNamespace(request=request, close=lambda: None)
+        context.new_transport = lambda: SimpleNamespace(request=request, close=lambda: None)
         context._discover_members(configured)
         context.endpoints.record_leader_hint(REMOTE)
 
