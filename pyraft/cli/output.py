@@ -20,6 +20,7 @@ from .exit_codes import NEGATIVE, USAGE, ExitError
 
 _PROGRESS_INTERVAL = 0.2
 _LOG_INTERVAL = 2.0
+_MAX_VALUE_CHARACTERS = 60
 _CLEAR = "\r\033[K"
 
 LARGE_TOKENS = (
@@ -93,6 +94,11 @@ def _cell(value: object) -> str:
 def printable(text: str) -> str:
     """Escape untrusted text so that it cannot break the line or move the cursor."""
     return text if text.isprintable() else ascii(text)[1:-1]
+
+
+def shorten(text: str, length: int = _MAX_VALUE_CHARACTERS) -> str:
+    """Return the start of ``text``, escaped for one line of output."""
+    return printable(text if len(text) <= length else f"{text[:length]}…")
 
 
 def strip_argument(text: str) -> str:

@@ -60,12 +60,8 @@ class DaemonExecutor(Executor):
             RuntimeError: If the executor is shut down, or a new thread is needed and cannot be started.
         """
         future: Future[Any] = Future()
-        self._start(partial(_run, future, partial(fn, *args, **kwargs)))
+        self.run_detached(partial(_run, future, partial(fn, *args, **kwargs)))
         return future
-
-    def run_detached(self, job: _Job) -> None:
-        """Schedule a job without creating a future. The job must not raise. This also works in a simulation."""
-        self._start(job)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Let every thread exit after its current job, and drop the queued jobs."""
@@ -93,7 +89,8 @@ class DaemonExecutor(Executor):
                 return False
         return True
 
-    def _start(self, job: _Job) -> None:
+    def run_detached(self, job: _Job) -> None:
+        """Schedule a job without creating a future. The job must not raise. This also works in a simulation."""
         with self._lock:
             if self._closed:
                 raise RuntimeError(f"{self._name}: the executor is closed")
@@ -167,16 +164,16 @@ class RetryingExecutor(DaemonExecutor):
         Raises:
             RuntimeError: If the thread cannot be started.
         """
-        super()._start(self._retry_delayed)
+        super().run_detached(self._retry_delayed)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         self._stopped.set()
         self._delayed.put(None)
         super().shutdown(wait, cancel_futures=cancel_futures)
 
-    def _start(self, job: _Job) -> None:
+    def run_detached(self, job: _Job) -> None:
         try:
-            super()._start(job)
+            super().run_detached(job)
         except RuntimeError:
             if self._closed:
                 raise
@@ -189,7 +186,7 @@ class RetryingExecutor(DaemonExecutor):
 
     def _try_start(self, job: _Job) -> bool:
         try:
-            super()._start(job)
+            super().run_detached(job)
         except RuntimeError:
             return False
         return True
