@@ -127,7 +127,7 @@ class Supervisor:
         """Wait for the threads that run user code, and return a description of the first stuck one, or None."""
         context, runtime = self._context, self._runtime
         deadline = runtime.now() + grace
-        # A short snapshot or restore finishes in the first half. A long one has the second half to unwind.
+        # Interrupt a snapshot or restore after half of the grace period, so that it has the other half to stop.
         interrupt_at = runtime.now() + grace / 2
         for task in (self._fsm_task, self._snap_task):
             task.join(max(interrupt_at - runtime.now(), 0))

@@ -84,7 +84,7 @@ class DiskFsm:
                 "OnDiskFSM.open must return the metadata of the last commit as a mapping, got "
                 f"{type(metadata).__name__}"
             )
-        if VERSION_KEY in metadata:  # A class with the argument ``version`` removes this key.
+        if VERSION_KEY in metadata:  # A class with the argument ``version`` would have removed this key.
             raise code_mismatch(f"the state in {self.directory}", lacks_argument())
         record = metadata.get(POSITION_KEY)
         if record is None:
@@ -109,7 +109,7 @@ class DiskFsm:
 
     @contextmanager
     def staging(self) -> Iterator[None]:
-        """Keep ``sync`` away from a restore that the block stages, until it is committed or closed."""
+        """Hold ``exclusive`` during a restore. ``sync`` fails until the restored state is committed or discarded."""
         with self.exclusive:
             self._is_staged = True
             try:

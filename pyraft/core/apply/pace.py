@@ -4,11 +4,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 _AVERAGED_ENTRIES, _AVERAGED_SECONDS = 64, 2.0
-"""The span of the average is the shorter of these, so that a few slow commands suffice to change it."""
+"""The average covers this many entries or seconds of work, whichever is less, so it soon reflects slow commands."""
 _SLOW_SECONDS = 0.1
-"""A shorter batch moves the average too little to hold commands back."""
+"""A batch is slow if it takes longer than this. A faster batch moves the average too little to cause backpressure."""
 _OUTLIER_FACTOR = 10
-"""An outlier takes ten times as long as the next batch, but under a tenth of the time since the last slow one."""
+"""A slow batch is an outlier if none preceded it within ten times its duration, and the next is ten times faster."""
 
 
 class _Outlier(NamedTuple):
@@ -23,7 +23,7 @@ class Pace:
     """The time that entries have recently taken. The FSM thread records it, and any thread may read it.
 
     A slow batch counts at once, because it may begin an overload. It is forgotten if it proves to be an outlier.
-    Otherwise it would limit the server to a few commands per round trip, which correct the average only slowly.
+    Otherwise backpressure would let only a few commands through, and so few would correct the average only slowly.
 
     Attributes:
         entries: The number of entries measured.

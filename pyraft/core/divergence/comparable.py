@@ -30,7 +30,7 @@ def comparable_digests(responses: dict[str, Message]) -> dict[str, str]:
             if all(_contradict(response, other) for other in group.values())
         }
     digests = {id: str(response["digest"]) for id, response in group.items()}
-    # ``Sessions`` changes the digest even while it is unused.
+    # Even an unused ``Sessions`` changes the digest, so use the inner digest if another member has reported it.
     unwrapped = {
         digests[id]: response["without_sessions"]
         for id, response in group.items()
@@ -57,7 +57,7 @@ def _layouts(responses: dict[str, Message]) -> dict[str, object]:
 
 
 def _contradict(first: Message, second: Message) -> bool:
-    """Return whether a common attribute differs, or the same entries have changed an attribute that a member lacks."""
+    """Return whether an attribute of both members differs, or an entry has changed an attribute that only one has."""
     ours, theirs = first.get("attributes", {}), second.get("attributes", {})
     common = ours.keys() & theirs.keys()
     changed = {f"={label[1:]}" for label in (*ours, *theirs) if label.startswith("+")}

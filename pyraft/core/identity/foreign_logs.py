@@ -68,7 +68,7 @@ class ForeignLogFilter:
     def __init__(self, state: NodeState, header: RpcHeader) -> None:
         self._state = state
         self._header = header
-        # The last rejected leader and its term. This server's own leader may have the same ID and term.
+        # The last rejected leader and its term. The address is included, because the real leader may have the same ID.
         self._rejected: tuple[RpcHeader, int] | None = None
         self.reported: dict[str, str] = {}
 

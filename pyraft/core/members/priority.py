@@ -56,7 +56,7 @@ class LeaderPriority:
         """Suspend the priorities for a while if ``transfer`` succeeds.
 
         Without a target, the caller only wants this server not to lead, usually in order to restart it. Only
-        this process then holds back.
+        this server then stops claiming the leadership, and the other servers may still claim it.
         """
 
         def on_done(_: object) -> None:
@@ -93,7 +93,7 @@ class LeaderPriority:
             now, delay = node.runtime.now(), node.config.leader_priority_delay
             leader, term = node.state.leader, node.state.hard_state.term
             if node.state.role is RaftState.LEADER:
-                # Leadership that is lost again soon counts like a failed transfer.
+                # Reset the backoff only after a long leadership, because a short one counts as a failed transfer.
                 if now - following_at >= _HOLD_DELAYS * delay:
                     transfers = 0
                 continue

@@ -40,7 +40,7 @@ _JOIN_SECONDS = 1.0
 
 
 class _Steps(list[MembershipStep]):
-    """The result of a change. A dry run may precede the start of the new servers, so it only lists them."""
+    """The steps of a change. After a dry run, ``obstacles`` describes the servers that must be started first."""
 
     obstacles: Sequence[str] = ()
 
@@ -249,7 +249,7 @@ class _Reconfiguration:
             return leader is not None and leader[0] != server.id
 
         try:
-            # A failure of this request proves that nothing was changed, unlike a failure of the next one.
+            # Send a harmless request first. If it fails, nothing has changed, which a failed step does not prove.
             self._response(self._channel.send(server, {"kind": "hello"}, timeout), timeout)
         except TransportError as error:
             raise NotDeliveredError(f"{display_name(server.id)} is unreachable: {error}") from error
@@ -264,9 +264,8 @@ class _Reconfiguration:
         call = self._channel.send(server, request, seconds)
         try:
             self._channel.wait_until(lambda: call.done() or is_replaced(), seconds)
-            return self._response(
-                call, timeout
-            )  # A leader that has just transferred leadership still responds.
+            # Wait a little longer, because a leader that has just transferred its leadership still responds.
+            return self._response(call, timeout)
         except RaftShutdownError:
             self._may_have_changed |= not request["dry_run"]
             raise

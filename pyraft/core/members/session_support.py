@@ -10,7 +10,7 @@ from ..context import NodeContext
 from ..state.leadership import PeerReplication
 
 _TIMEOUT = 0.25
-"""Seconds beyond two round trips. Commands wait meanwhile, so this is half of a client's shortest attempt."""
+"""Seconds to wait in addition to two round trips. Commands wait too, so this is half of a client's shortest timeout."""
 _PLAIN_TIMEOUT = 1.0
 """The same for a member whose heartbeats show a plain state machine."""
 
@@ -34,7 +34,7 @@ class SessionSupport:
         return future
 
     def find_members_with_sessions(self) -> list[str]:
-        """Block until a member has reported sessions, or the leader has not, and return the IDs of such members.
+        """Return the IDs of the members that report sessions. Block until one does, or the leader reports none.
 
         Call this method on the FSM thread. It does not wait for a leader during the startup, which may be waiting
         for this thread, or once the server stops.

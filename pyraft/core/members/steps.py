@@ -145,7 +145,7 @@ class StepRunner:
             try:
                 response = self._channel.response(call)
             except UnsupportedProtocolError:
-                pass  # It can vote, but as the leader it could not remove this server.
+                pass  # It lacks this channel, so as the leader it could not take the step that removes this server.
             except RaftError as error:
                 priorities[id] = -1
                 if known.get(id) != target[id]:

@@ -1,9 +1,8 @@
-"""Monitors for a running server's disk space and files.
+"""Monitors for a running server's files.
 
-``DiskSpaceMonitor`` warns that a disk is nearly full before a write fails. ``DirectoryMonitor`` checks once a
-second that a restart would still find the server's files. It runs on its own thread, ``pyraft-<id>-disk``,
-because a stalled disk or network file system can block it. One of its checks is ``SnapshotMonitor``, which
-replaces deleted snapshots while the state is still in memory.
+``DirectoryMonitor`` checks once a second that a restart would still find the server's files. It runs on its own
+thread, ``pyraft-<id>-disk``, because a stalled disk or network file system can block it. One of its checks is
+``SnapshotMonitor``, which replaces deleted snapshots while the state is still in memory.
 """
 
 from collections.abc import Callable, Sequence
@@ -50,7 +49,7 @@ class DirectoryMonitor:
 
 
 def file_checks(*stores: LogStore | StableStore) -> list[Callable[[], None]]:
-    """Return a check for each distinct one of the log store and the stable store that has ``check_files``."""
+    """Return a check for each store that defines ``check_files``. An object that is both stores gets one check."""
     checks: dict[int, Callable[[], None]] = {}
     for name, store in zip(("log store", "stable store"), stores, strict=False):
         if overrides(store, LogStore.check_files) and overrides(store, StableStore.check_files):
@@ -64,7 +63,7 @@ def _check_files(name: str, check: Callable[[], None]) -> None:
     except NodeFailedError as error:
         if is_io_error(error) or not isinstance(error, StorageError):
             raise
-        # A service manager must not restart the server on missing or outdated files.
+        # The exit code of this error keeps a service manager from restarting the server on missing or outdated files.
         raise CorruptStoreError(str(error)) from error
     except Exception as error:
         raise StorageError(

@@ -17,12 +17,12 @@ _CALL_FRACTION = 0.25
 _PAUSE_FRACTION = 0.5
 
 _MIN_TIMEOUT = 0.3
-"""Fractions of a shorter heartbeat timeout would report ordinary scheduling delays."""
+"""A shorter heartbeat timeout is treated as this one, or ordinary scheduling delays would be reported."""
 _IDLE_SHARE = 0.2
 """A process that uses less than this share of a CPU is sampled less often, because wakeups are its main cost."""
 _BUSY_SECONDS = 10.0
 _BUSY_LATENESS = 0.008
-"""In seconds. One computing thread, such as a caller in a loop, delays a timer by the switch interval of 5 ms."""
+"""The mean lateness, in seconds, that is reported. It exceeds the 5 ms that a single busy thread causes."""
 _BUSY_OWN_SHARE = 0.2
 """If pyraft's threads use more of the process's CPU time than this, the load is the cluster's own work."""
 _REPEAT_SECONDS = 60.0
@@ -51,7 +51,7 @@ class PauseMonitor:
             return self._stopping.wait(seconds)
         end = self._node.runtime.now() + seconds
         self._node.run_diagnostic("measure pauses", self._sample, seconds)
-        return self._stopping.wait(end - self._node.runtime.now())  # An error leaves some time.
+        return self._stopping.wait(end - self._node.runtime.now())  # Time remains if sampling failed.
 
     def _sample(self, seconds: float) -> None:
         self._sampler = self._sampler or Sampler()
@@ -78,7 +78,7 @@ class PauseWarnings:
 
     def add(self, sample: Sample, heartbeat_timeout: float, has_peers: bool) -> None:
         """Record the next sample, and log the warnings that are due."""
-        # Stay one sample behind: a late timer takes the GIL before the call that held it can return.
+        # Judge the previous sample: this thread gets the GIL before the call that caused a pause can record its end.
         previous, self._previous = self._previous, sample
         if previous is not None:
             self._check_pause(previous, sample.ended_at, heartbeat_timeout, has_peers)
@@ -165,13 +165,11 @@ def _has_computed(pause: Sample, cpu: float) -> bool:
 
 
 def _computing_call(pause: Sample) -> Call | None:
-    """Return the call that used the CPU during the pause, if any.
-
-    A call may compute without the GIL. The thread that holds the GIL then uses about as much CPU time.
-    """
+    """Return the call that used the CPU during the pause, if any."""
     call = max(pause.calls, key=pause.calls.__getitem__, default=None)
     if call is None or not _has_computed(pause, pause.calls[call]):
         return None
+    # If other threads used much CPU time too, one of them may have held the GIL while the call computed without it.
     return call if sum(pause.calls.values()) > 0.7 * pause.cpu else None
 
 

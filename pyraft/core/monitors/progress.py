@@ -63,7 +63,7 @@ class ProgressMonitor:
             node.run_diagnostic("check the snapshot's progress", self._sample_persist, snapshot_stack)
             node.run_diagnostic("check the commit index", self._sample_commit)
             node.run_diagnostic("check the time of commands", self._sample_command_time)
-            self._on_sample()  # This protects the state, so its errors are fatal.
+            self._on_sample()  # This starts verifications, so an error in it must stop the server.
             node.run_diagnostic("log a stall", self._log_new_problems)
 
     def _log_new_problems(self) -> None:

@@ -14,7 +14,7 @@ lazy from ..._util.checksums import crc64
 
 _READ_BYTES = 512 * 1024
 _PLAIN_STREAMS = io.BytesIO, io.FileIO, io.BufferedReader, io.BufferedRandom
-"""The types whose ``seek`` is trusted. A store's own class may pass the call on without resetting its own state."""
+"""The types that can be read twice with ``seek``. A store's own wrapper might not reset its checksum or buffer."""
 
 
 def data_crc(

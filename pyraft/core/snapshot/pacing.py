@@ -13,20 +13,20 @@ _SLICE_SECONDS = 0.0005
 """The work between two releases of the GIL, and the interval at which a rest checks whether it may end."""
 _HANDOFF_SECONDS = 0.00002
 _MAX_EARNED_SECONDS = 0.005
-"""The most rest that one write earns. After longer work, the interpreter has switched threads anyway."""
+"""Work earns an equally long rest, up to this much for each write. During longer work, other threads run anyway."""
 _MAX_CREDIT_SECONDS = 0.02
 _BULK_BYTES = 256 * 1024
-"""Writes of this size are too far apart for a rest to help, or copy data without the GIL."""
+"""No rest follows a write of this size. Such writes are too far apart for a rest to help, or release the GIL anyway."""
 _IDLE_SECONDS = 0.5
-"""The time after a command during which another is expected. One that has just arrived is not visible yet."""
+"""Rests continue for this long after a command, because the next command may have arrived without being queued yet."""
 _STUCK_SECONDS = 0.1
-"""The time without progress after which waiting commands are ignored, because ``persist`` may hold their lock."""
+"""Rests end if commands make no progress for this long, because they may be waiting for a lock that ``persist`` has."""
 _BLIND_SHARE = 0.1
 """The part of a verification's time that may be spent resting while the size of the digest's input is unknown."""
 
 
 class Pacer:
-    """The rests of one stream, which add up to no more than its work.
+    """The pauses, called rests, in writing one stream. Together they take no longer than the work between them.
 
     Attributes:
         rested: The seconds of rest so far.
@@ -57,7 +57,7 @@ class Pacer:
             sleep(_HANDOFF_SECONDS)
             while self._node.has_commands() and self._clock() - now < self._credit:
                 sleep(_SLICE_SECONDS)
-            # A busy thread of the application can prolong a rest, and the stream then works off the debt.
+            # A busy thread can prolong a rest. The credit then becomes negative, which postpones the next rest.
             self._resumed_at = self._clock()
             self._credit -= self._resumed_at - now
             self.rested += self._resumed_at - now
@@ -73,7 +73,7 @@ class Pacer:
 
 
 class DigestPacer:
-    """The rests of a stream that must end within ``seconds``, and whose predecessor had ``expected_size`` bytes.
+    """The rests of a digest that must end within ``seconds``. The previous digest hashed ``expected_size`` bytes.
 
     Attributes:
         size: The bytes written so far.

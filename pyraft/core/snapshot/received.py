@@ -1,7 +1,7 @@
 """Keep a snapshot from a leader readable until the FSM thread has opened it.
 
 The store retains only its newest snapshots, including those that were received and then not installed. They can
-displace the installed one while the FSM thread is busy. An open stream outlives its snapshot.
+displace the installed one while the FSM thread is busy. A stream that is already open stays readable.
 """
 
 from collections.abc import Callable, Iterator

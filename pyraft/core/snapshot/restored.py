@@ -13,7 +13,7 @@ from ..services import NodeServices
 from .startup import snapshot_position
 
 _WAIT_SECONDS = 20.0
-"""How long a store may take to show the snapshot. A remote service is no faster if the election timeout is short."""
+"""How long a store may take to show the snapshot. This is fixed, because a store's delay is unrelated to Raft's."""
 _POLL_SECONDS = 1.0
 
 
@@ -39,7 +39,7 @@ class RestoredSnapshot:
             StorageError: If neither is certain. The server must stop.
         """
         if not self._is_remote:
-            # A local store is never late, so it needs the further steps only after an I/O error.
+            # A local store lists a snapshot at once, so only an I/O error leads past these two checks.
             if self._is_listed(meta):
                 return True
             if self._is_missing(meta):
@@ -84,8 +84,8 @@ class RestoredSnapshot:
             other.id != meta.id and snapshot_position(other) >= snapshot_position(meta) for other in listed
         ):
             return False  # A start may prefer that other snapshot.
-        # A remote store that lists nothing may never do so, and the server could then not start without its
-        # log. That is no reason to keep the log if a start depends on the listing already.
+        # A remote store that lists nothing may never list anything, and the server could then not start once its
+        # log is replaced. With ``needs_earlier``, a start depends on the listing anyway, so that adds no risk.
         return bool(listed) or needs_earlier or not self._is_remote
 
     def _withdraw(self, meta: SnapshotMeta, needs_earlier: bool) -> None:

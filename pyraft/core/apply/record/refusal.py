@@ -19,13 +19,13 @@ SNAPSHOT_CAVEAT = (
     ". The state machine has no digest(), so its snapshots were compared, which can differ although the states are "
     "equal. A digest() would settle that"
 )
-"""The end of a cause that rests on the hashes of snapshots."""
+"""Appended to the reason for a refusal if hashes of snapshots were compared instead of digests."""
 
 
 class Refusal:
     """The two causes of a refusal. Any thread may read them.
 
-    Each attribute has one writer, so the FSM thread needs no lock to end a verdict that is just arriving.
+    No lock is needed, because each attribute has one writer. A restore ends a verdict by recording only its own index.
 
     Attributes:
         latest_verdict: The latest verdict, even if a snapshot has ended it. Written by the verification.

@@ -1,8 +1,8 @@
-"""The evidence that an edit has rewritten the past of a plain ``FSM``. FSM thread only.
+"""The evidence that edited code gives an old command of a plain ``FSM`` another effect. FSM thread only.
 
 A release may reword the results of such a class, and its snapshots may be slow, so neither is compared. Instead, the
 server sometimes takes a sample: it notes where the state holds a number that the latest command has returned. A replay
-with other source files has rewritten the past if that command now stores another number there, and returns that number.
+with edited source files counts as changed if that command now stores another number there, and returns that number.
 
 The search uses only the methods of built-in types, so no code of the application runs. See docs/design/divergence.md.
 """
@@ -22,7 +22,7 @@ from ...._util.introspection import is_library
 from ....log import Log
 
 type Sample = dict[int, int]
-"""Maps the checksum of a place to that of its number, and the checksum of a module's name to that of its source."""
+"""Maps each place (a path into the state) to its number, and each module's name to its source, all as checksums."""
 
 _PLACE, _SOURCE = 0b10 << 62, 0b11 << 62
 """The two ranges of a sample's keys. Both are above every log index."""
@@ -41,7 +41,7 @@ class Samples:
     """The samples that one server takes, and those that it compares in its replay.
 
     Attributes:
-        wanted: The samples from other source files, by ascending index, until this replay has compared them.
+        wanted: The samples that predate an edit of the source, by ascending index, until this replay has compared them.
     """
 
     def __init__(self, fsm: object) -> None:
