@@ -1,6 +1,5 @@
 """The routes that workers call."""
 
-from functools import partial
 from typing import Annotated
 
 from fastapi import FastAPI, HTTPException, Path, Query
@@ -13,7 +12,9 @@ TTL = 10.0
 
 
 def create_app(raft: Raft[Fleet], ttl: float = TTL) -> FastAPI:
-    expire = partial(dispatch.encode, None, Fleet.expire)
+    def expire(name: str) -> bytes:
+        return dispatch.encode(None, Fleet.expire, name)
+
     leases = Leases(raft, ttl=ttl, holders=lambda fleet: fleet.workers, expire=expire)
     app = FastAPI()
 
