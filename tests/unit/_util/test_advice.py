@@ -17,7 +17,7 @@ from pyraft.core.divergence.verification import _reason
 from pyraft.core.rules.bootstrap import PeerInfo, describe_mismatch, describe_non_member, describe_wait
 from pyraft.core.rules.membership import Change, MembershipChange
 from pyraft.core.state.problems import describe_peer_error, outgrown_warnings, startup_warnings
-from pyraft.errors import TransportError
+from pyraft.errors import ConfigError, TransportError
 from pyraft.server import client_port
 from pyraft.transport import GrpcTransport, TcpTransport
 from pyraft.transport._tcp.connection import listen
@@ -137,8 +137,15 @@ def real_messages():
         str(MembershipChange(Change.DEMOTE_VOTER, "n1")),
         str(MembershipChange(Change.ADD_NONVOTER, "n1", "a:1")),
         port_in_use_message(),
+        open_port_message(),
         _reason(TimeoutError()),
     ]
+
+
+def open_port_message():
+    with pytest.raises(ConfigError) as raised:
+        client_port.checked_client_port("0.0.0.0:1", None, None, False)
+    return str(raised.value)
 
 
 def port_in_use_message():
