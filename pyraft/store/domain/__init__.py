@@ -1,1 +1,1 @@
-"""What ``Replicated`` needs for domain models: typed values, exceptions, a command context and class versions."""
+"""``Replicated``, and what it shares with ``SqliteFSM``: calls, typed values, manifests and class versions."""

@@ -15,7 +15,7 @@ _CONSTRUCTORS = ("__init__", "__post_init__", "model_post_init")
 
 def outside_counters(schema: Schema) -> dict[str, str]:
     """Describe, by name, the iterators in a module, a record's class or a field's factory that commands advance."""
-    # Callers may use the counter of a record, so its constructor counts only if a command calls it.
+    # A caller may build a record with a counter of its own, so search a constructor only if a command calls it.
     methods = schema.named_by_commands - {*_CONSTRUCTORS}
     pending = [schema.writes] + [
         Writes(kind, sorted(methods.intersection(dict(members_of(kind)))))

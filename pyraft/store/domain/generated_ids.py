@@ -1,4 +1,4 @@
-"""The mark of a model whose generated IDs come from the cluster."""
+"""Mark a pydantic model that was decoded from the cluster, so that ``call_once`` treats its IDs as the caller's."""
 
 
 class StoredFields(set[str]):

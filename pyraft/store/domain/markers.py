@@ -1,4 +1,4 @@
-"""The lists ``__transient__`` and ``__same_effect__`` in the body of a class, and the errors that ask for them."""
+"""Read a class's ``__transient__`` (data that is not state) and ``__same_effect__`` (edits that change no effect)."""
 
 import json
 from collections.abc import Iterable, Mapping

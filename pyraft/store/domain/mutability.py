@@ -61,7 +61,7 @@ _CONSTRUCTORS = frozenset(
 
 
 def is_constant(value: Any) -> bool:
-    """Return whether a value cannot hold changing state. As in ``dataclasses``, a hash by value means that."""
+    """Return whether a value cannot hold changing state. As in ``dataclasses``, a custom ``__hash__`` implies that."""
     kind: Any = type(value)
     if kind is partial or kind in (MethodType, BuiltinMethodType, MethodWrapperType):
         bound = value.args if kind is partial else [value.__self__]  # As in ``count().__next__``.
@@ -138,7 +138,7 @@ def walk(value: Any) -> Iterator[tuple[Any, list[Any] | None]]:
 class Outline:
     """A record of the objects in a value, which reveals a later change.
 
-    It leaves out listeners, which a program may register at any time. A container is represented by its size.
+    It leaves out listeners (constant callables), which a program may add at any time. A container counts as its size.
     """
 
     def __init__(self, value: Any) -> None:
