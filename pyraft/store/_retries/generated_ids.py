@@ -1,6 +1,7 @@
-"""The IDs and times that pydantic has generated in a request of ``call_once``.
+"""Find the IDs and times that pydantic has generated in a request of ``call_once``, which a retry may generate anew.
 
-Members apply ``COMPARED_IDS`` with these functions, so their results must never change, or depend on a class.
+A *record* here is an encoded object with named fields, such as a model. From cluster version ``COMPARED_IDS`` on,
+these functions decide whether a call is a retry, so their results must never change, or depend on a class.
 """
 
 import re
