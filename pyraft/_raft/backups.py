@@ -1,4 +1,4 @@
-"""The wait with which ``Raft.backup`` ensures that it saves every acknowledged write."""
+"""Delay ``Raft.backup`` until a linearizable read shows that the state has every acknowledged write."""
 
 from concurrent.futures import Future
 from functools import partial
@@ -9,7 +9,7 @@ from ..errors import ReadTimeoutError, UnsupportedProtocolError
 from ..futures import RaftFuture, SnapshotFuture
 
 _READ_SECONDS = 15.0
-"""How long a backup waits without a read index, or without an applied entry."""
+"""How long a backup waits for a read index. The wait starts again if the index is known and entries were applied."""
 
 
 def start_when_current(node: Node, target: str | BinaryIO, future: SnapshotFuture) -> None:

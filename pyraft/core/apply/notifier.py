@@ -138,8 +138,7 @@ class Notifier:
             handled += 1
         for future in finished:
             future.run_callbacks()
-        # Another thread may have looked up the first close() handler before it was replaced, and appended an
-        # event since.
+        # Another thread may have looked up the first close() handler before it was replaced, and appended an event.
         for event in events[handled:]:
             _finish(event)
 

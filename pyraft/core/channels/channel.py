@@ -1,4 +1,4 @@
-"""The channels on which members exchange pyraft's own requests outside the log.
+"""Channels: named kinds of request, each with its own handler, that members send each other outside the log.
 
 hashicorp/raft and the versions of pyraft that lack a channel reject its requests without any effect.
 """

@@ -1,6 +1,7 @@
 """Which members' digests can be compared while they run different releases. See docs/design/releases.md.
 
-The response of a ``Replicated`` class has a digest of each attribute under "attributes", and these labels:
+A *schema* names the layout of a state, and only digests with the same schema are directly comparable. The response of
+a ``Replicated`` class also has a digest of each attribute under "attributes", along with these flags as keys:
 
 - "=" shows that the member lists its attributes, each as "=NAME".
 - "+NAME" marks an attribute that the member's release has added, and that a log entry has changed.
@@ -16,8 +17,8 @@ from ..channels.channel import Message
 def comparable_digests(responses: dict[str, Message]) -> dict[str, str]:
     """Return the digests of the largest group of members whose states have the same layout.
 
-    A member with another layout is included only if it contradicts each of them. Equal common attributes do not
-    prove that its whole state is right, so they must not end a refusal.
+    A member with another layout is included only if its attributes contradict those of every member of the group.
+    Equal common attributes do not prove that its whole state is right, so they must not end a refusal.
     """
     layouts = _layouts(responses)
     schemas = [*layouts.values()]

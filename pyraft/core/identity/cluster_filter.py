@@ -71,7 +71,7 @@ class ClusterFilter:
         # A server that works with other members has the right directory, so the sender has the wrong address.
         has_company = state.leader is not None and len(state.configuration.servers) > 1
         self._report(request.header, has_company)
-        # Any other server includes its address, by which describe_foreign() recognizes a wrong directory.
+        # A server without a leader or peers sends its address, from which describe_foreign() infers a wrong directory.
         header = RpcHeader() if has_company else self._node.header
         if isinstance(request, AppendEntriesRequest):
             return AppendEntriesResponse(header, request.term, foreign=True)

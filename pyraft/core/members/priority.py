@@ -1,8 +1,8 @@
 """Leader priority: return leadership to a preferred voter once it has kept up for a while.
 
-A follower with a priority sends claims to the leader from its ``priority`` thread, and the leader answers a
-lasting claim with an ordinary leadership transfer. Elections are unaffected, and a cluster without priorities
-sends nothing.
+A follower with a priority repeatedly asks the leader for the leadership, from its ``priority`` thread. Once this
+*claim* has lasted for the follower's delay, the leader starts an ordinary transfer. A transfer that the application
+requests suspends the claims for a while (a *hold*). Elections are unaffected, and without priorities nothing is sent.
 """
 
 from math import inf
@@ -22,7 +22,7 @@ _HOLD_DELAYS = 30
 """The multiple of ``leader_priority_delay`` for which a requested transfer overrides the priorities."""
 _MAX_DOUBLINGS = 6
 _MAX_GAP_TIMEOUTS = 2
-"""The election timeouts after which a claim lapses unless it is renewed."""
+"""How long a claim lasts unless it is renewed, in multiples of election_timeout."""
 
 
 class _Claim(NamedTuple):
@@ -154,7 +154,7 @@ class LeaderPriority:
         if previous is not None and previous.run == run and previous.renewed_at >= lapsed_before:
             due_at = previous.due_at
         self._claims[id] = _Claim(run, priority, due_at, now)
-        # Leave it to a better follower that is about to be due, so that leadership moves only once.
+        # Wait if a follower with a higher priority is about to be due, so that leadership moves only once.
         return now >= due_at and not any(
             other.priority > priority
             and other.renewed_at >= lapsed_before

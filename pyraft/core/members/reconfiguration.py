@@ -35,7 +35,7 @@ from .steps import ERRORS, STEP_TIMEOUTS, StepRunner
 
 _MAX_CONCURRENT = 8
 _GIVE_UP_TIMEOUTS = 10
-"""The election timeouts for which a change retries after failures without making progress."""
+"""How long a change keeps retrying without making progress, in multiples of election_timeout."""
 _JOIN_SECONDS = 1.0
 
 

@@ -1,4 +1,4 @@
-"""Ask a member whether its state machine has client sessions. A member from ``Raft.open`` has no gateway to ask."""
+"""Ask a member whether its state machine has ``Sessions``. Even a member without a gateway answers this request."""
 
 from ..._fsm.sessions import contains_sessions
 from ...configuration import Server
@@ -12,11 +12,11 @@ from ..state.leadership import PeerReplication
 _TIMEOUT = 0.25
 """Seconds to wait in addition to two round trips. Commands wait too, so this is half of a client's shortest timeout."""
 _PLAIN_TIMEOUT = 1.0
-"""The same for a member whose heartbeats show a plain state machine."""
+"""Replaces ``_TIMEOUT`` for a member whose heartbeat responses show a state machine without ``Sessions``."""
 
 
 class SessionSupport:
-    """Both sides of the request. Thread-safe."""
+    """The sender and the receiver of the request about ``Sessions``. Thread-safe."""
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node

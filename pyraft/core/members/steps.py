@@ -38,7 +38,7 @@ from ..state.leadership import Leadership, PeerReplication
 from .channel import MembersChannel
 
 STEP_TIMEOUTS = 10
-"""The election timeouts within which a step must be appended to the log."""
+"""The time within which a step must be appended to the log, in multiples of election_timeout."""
 
 ERRORS: dict[str, type[RaftError]] = {
     "foreign": ForeignLogError,

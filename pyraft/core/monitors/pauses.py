@@ -1,4 +1,7 @@
-"""Log why a server's timers are late. This runs on the progress thread, and changes no decision."""
+"""Log why a server's timers are late. This runs on the progress thread, and changes no decision.
+
+The thread takes *samples*: it sleeps briefly, and measures how late it wakes. A sample that is very late is a *pause*.
+"""
 
 import sys
 from collections import defaultdict
@@ -35,7 +38,7 @@ _SMALL_STEPS = (
 
 
 class PauseMonitor:
-    """A wait for ``stopping`` that takes samples meanwhile, unless the server is simulated."""
+    """The progress thread's sleep, during which it takes samples unless the server is simulated."""
 
     def __init__(self, node: NodeServices, stopping: Signal) -> None:
         self._node = node

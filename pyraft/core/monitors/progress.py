@@ -1,7 +1,7 @@
 """Report a server that makes no progress.
 
 This runs on a thread of its own, ``pyraft-<id>-progress``, because the main thread and the FSM thread are the
-ones that may be stuck. It counts samples instead of seconds, so a pause of the whole process is not a stall.
+ones that may be stuck. It counts its own checks (*samples*), not seconds, so a pause of the process is not a stall.
 """
 
 import os

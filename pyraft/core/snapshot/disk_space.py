@@ -26,8 +26,7 @@ class DiskSpaceMonitor:
         """Check the free space in each directory.
 
         Args:
-            snapshot_bytes: The size of the latest snapshot, as an estimate of the space that the next one
-                needs.
+            snapshot_bytes: The size of the latest snapshot, as an estimate of the space that the next one needs.
         """
         for directory in self._directories:
             space = self._runtime.disk_room(directory)

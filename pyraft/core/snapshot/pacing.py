@@ -1,7 +1,7 @@
 """Let commands go first while a snapshot or a digest is streamed.
 
 A command passes through several threads, and each would wait a whole switch interval for the GIL while
-``FSMSnapshot.persist`` computes. The sink therefore releases the GIL often, and rests while commands are under way.
+``FSMSnapshot.persist`` computes. The sink therefore releases the GIL often, and sleeps (*rests*) while commands run.
 """
 
 from collections.abc import Callable
@@ -13,10 +13,10 @@ _SLICE_SECONDS = 0.0005
 """The work between two releases of the GIL, and the interval at which a rest checks whether it may end."""
 _HANDOFF_SECONDS = 0.00002
 _MAX_EARNED_SECONDS = 0.005
-"""Work earns an equally long rest, up to this much for each write. During longer work, other threads run anyway."""
+"""Each period of work allows an equally long rest, but at most this. During longer work, other threads run anyway."""
 _MAX_CREDIT_SECONDS = 0.02
 _BULK_BYTES = 256 * 1024
-"""No rest follows a write of this size. Such writes are too far apart for a rest to help, or release the GIL anyway."""
+"""No rest follows a write this large. Such writes are too far apart for a rest to help, or release the GIL anyway."""
 _IDLE_SECONDS = 0.5
 """Rests continue for this long after a command, because the next command may have arrived without being queued yet."""
 _STUCK_SECONDS = 0.1

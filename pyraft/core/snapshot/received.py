@@ -13,7 +13,7 @@ from ...snapshots.base import SnapshotMeta, SnapshotStore
 
 
 class ReceivedSnapshots:
-    """Spare streams by snapshot ID. Thread-safe, because a stream belongs to the thread that pops it."""
+    """Streams that are opened in advance, by snapshot ID. Thread-safe: a stream belongs to the thread that pops it."""
 
     def __init__(self, store: SnapshotStore) -> None:
         self._store = store

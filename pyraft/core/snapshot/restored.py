@@ -1,4 +1,4 @@
-"""The snapshot of a user restore after its sink has closed, in a store that may list it late or never.
+"""Confirm that the store has the snapshot that a user restore has written, although it may list it late or never.
 
 The leader must either replace its log with that snapshot, or be certain that the store does not have it.
 Otherwise, the next start could load the snapshot and apply entries that follow the earlier state.

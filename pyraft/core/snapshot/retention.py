@@ -14,7 +14,7 @@ from ..services import NodeServices
 from ..state.leadership import PeerReplication
 
 _SILENT_TIMEOUTS = 10
-"""Election timeouts without a response after which nothing is kept for a peer."""
+"""How long a peer may be silent before the log is no longer kept for it, in multiples of election_timeout."""
 MIN_BYTES = 64 * 1024 * 1024
 """The size up to which the log is kept even if the snapshot is smaller."""
 

@@ -1,4 +1,4 @@
-"""The evidence that edited code gives an old command of a plain ``FSM`` another effect. FSM thread only.
+"""Detect that edited code gives an old command of a plain ``FSM`` another effect in a replay. FSM thread only.
 
 A release may reword the results of such a class, and its snapshots may be slow, so neither is compared. Instead, the
 server sometimes takes a sample: it notes where the state holds a number that the latest command has returned. A replay
@@ -27,7 +27,7 @@ type Sample = dict[int, int]
 _PLACE, _SOURCE = 0b10 << 62, 0b11 << 62
 """The two ranges of a sample's keys. Both are above every log index."""
 _MAX_VALUES, _MAX_ITEMS, _MAX_TEXT = 256, 16, 256
-"""The values that one search reads, the items that it takes from the end of a container, and the length of a text."""
+"""Limits on the values that one search reads, the items that it takes from a container's end, and a text's length."""
 _MAX_SOURCES, _MAX_COMPARED = 32, 64
 _BURST, _PAUSE_ENTRIES, _PAUSE_NS = 16, 1024, 10**9
 """The number of results that are searched right after a start, and the pause between two later searches."""
@@ -76,11 +76,11 @@ class Samples:
                 del self.wanted[next(iter(self.wanted))]
 
     def prepare(self, log: Log) -> None:
-        """Note the state before a wanted command, so that a number which the command does not write is ignored."""
+        """Note the numbers in the state before a command in ``wanted``, to ignore those that it leaves unchanged."""
         self._before = self._stored(log)
 
     def is_contradicted(self, log: Log, result: object) -> bool:
-        """Return whether the wanted command has just stored and returned another number than its sample has."""
+        """Return whether ``log``, a command in ``wanted``, has stored and returned another number than its sample."""
         sample, before, self._before = self.wanted.pop(log.index), self._before, None
         returned = self._returned(result)
         checksums = set(map(_checksum, returned))
