@@ -42,7 +42,6 @@ class Supervisor:
         self._snap_task: Task = _NoThread(snapshotter.abandon)
 
     def start(self) -> None:
-        """Start the long-running background threads."""
         self._notify_task = self._start_thread("notify", self._context.notifier.run)
         self._fsm_task = self._start_thread("fsm", self._context.fsm.run)
         self._tasks = [self._start_thread("read", self._reader.run)]

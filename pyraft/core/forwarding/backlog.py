@@ -1,6 +1,7 @@
 """Backpressure on forwarded commands and the gateway, which holds commands back while the state machine is behind.
 
-An entry cannot be withdrawn. Under lasting overload, each one would be applied after its caller has timed out, and
+The *backlog* is the entries that this server has yet to apply. It must stay short, because an entry cannot be
+withdrawn. Under lasting overload, each entry would be applied after its caller has timed out, and
 linearizable reads would wait just as long. A command that waits outside the log can still fail as not applied.
 """
 
@@ -13,7 +14,7 @@ from ..rules.gap import FIXED_GAP
 
 _MAX_BACKLOG_SECONDS = 0.5
 _MIN_BACKLOG_BATCHES = 6
-"""The backlog may always hold this many batches, so that batches can grow. A larger one may take no longer to apply."""
+"""The backlog may always hold this many batches, so that batches can grow: a larger batch may be as quick to apply."""
 _UNMEASURED_ENTRIES = 32
 """The backlog that is allowed before anything is known about the state machine's speed."""
 _SAFETY_FACTOR = 1.2
@@ -50,8 +51,8 @@ class Backpressure:
     def room(self, backlog: int, sent: list[int]) -> int:
         """Return how many commands this server may forward, given the sizes of its unapplied batches."""
         pace, fsm, seconds = self._pace, self._node.fsm, _MAX_BACKLOG_SECONDS
-        # Others can keep the backlog high forever, so each member may always have a share of it. The shares add up
-        # to less than the whole, so they do not sustain it themselves.
+        # Other members can keep the backlog high forever, so each member may always have a share of it. The shares add
+        # up to less than the whole backlog, so they cannot keep it high by themselves.
         share = max(backlog // (len(self._node.state.configuration.servers) + 1), 1)
         if fsm.disk is not None or fsm.capabilities.batching is not None:
             if len(sent) > 1 and len(sent) * pace.batch_seconds > max(

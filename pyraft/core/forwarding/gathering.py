@@ -28,7 +28,7 @@ class GatherEstimate:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
-        # The requests in a row whose entries directly followed those of the previous one.
+        # The number of consecutive requests whose entries directly followed those of the previous request.
         self._uninterrupted = 0
         self.delay_s = 0.0
 

@@ -31,7 +31,7 @@ _WAY_OUT = (
 
 
 class RecoveryGap:
-    """One leader's attempts to leave the gap that ends at ``Leadership.gap_end``.
+    """One leader's attempts to skip the log indexes up to ``Leadership.gap_end``.
 
     Attributes:
         wake_at: When ``poll`` is next due.

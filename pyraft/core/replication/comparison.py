@@ -1,5 +1,6 @@
 """The comparison of command outcomes between members, which travels on heartbeats.
 
+A *digest* here is a checksum of the outcomes of a range of entries, and a *scheme* is a member's encoding of outcomes.
 The leader asks each peer for the digest of the entries that both have applied. If it differs from its own,
 the leader narrows the range down over the next heartbeats and opens a ``Dispute``. Heartbeats carry the
 disputes to every member, and each member responds with its digest of the disputed ranges.
@@ -7,7 +8,7 @@ disputes to every member, and each member responds with its digest of the disput
 Each member reports its own digests and stores the disputes, so a report survives restarts and leader
 changes, and ends when the member has been rebuilt or its state is verified. See docs/design/divergence.md.
 
-The leader keeps no cursor, so a peer that restarts and replays its log is compared again.
+The leader does not remember how far it has compared, so a peer that restarts and replays its log is compared again.
 """
 
 import json
@@ -264,7 +265,7 @@ class PeerComparison:
             history.compared, self._inherited = max(history.compared, bounds[-1]), 0
 
     def _raise_required_index(self, now: float) -> None:
-        """Require the state that the leader had a moment ago. Under load, no peer has the current one."""
+        """Require a fit peer to have applied what the leader had a moment ago. Under load, no peer is up to date."""
         history, progress, replication = (
             self._node.fsm.applied.outcomes,
             self._own_progress,

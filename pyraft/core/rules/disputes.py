@@ -9,7 +9,7 @@ from .election import majority
 
 
 class Dispute(NamedTuple):
-    """A range of entries for which members have computed different digests.
+    """A range of entries for which members have computed different *digests*, here checksums of the outcomes.
 
     Attributes:
         digests: The digest of each member whose state reflects these entries. Never modified.

@@ -1,12 +1,15 @@
-"""The gap in the log indexes that keeps fencing tokens and revisions rising after entries were lost."""
+"""The indexes and terms that a recovery or a restore skips, so that it does not reuse those of lost entries.
+
+The gap in the indexes keeps fencing tokens and revisions rising. ``state/recovery_entries.py`` skips the terms.
+"""
 
 from .election import LogPosition
 from .log_checksum import are_different_clusters
 
 RECOVERY_TERM_GAP = 2**16
-"""How many terms a recovery skips: more than a cluster could use up without a survivor noticing."""
+"""How many terms a recovery's entry normally skips at least: more than the lost servers can have used unnoticed."""
 ELECTION_TERM_GAP = 64 * RECOVERY_TERM_GAP
-"""More terms than the recovery of another server skips, even if that was interrupted and repeated many times."""
+"""How far a recovery raises the current term, so that the next leader's term exceeds every voter's recovery entry."""
 
 FIXED_GAP = 10**9
 """The gap if the clock is of no use. No member is ever that many entries behind."""
@@ -30,16 +33,17 @@ def default_gap_end(last_index: int, now_ns: int) -> int:
 def restore_needs_gap(index: int, lineage: bytes, own_last_index: int, own_lineage: bytes) -> bool:
     """Return whether a backup at ``index`` comes from a log that may have used indexes beyond the end of this log.
 
-    A gap cannot be undone, so a backup without a cluster ID gets a gap only if it is ahead of this log.
+    That is assumed if the backup is ahead of this log, or from another cluster. A gap cannot be undone, so an unknown
+    cluster ID is not enough.
     """
     return index > own_last_index or are_different_clusters(lineage, own_lineage)
 
 
 def without_recovery_entry(last: LogPosition, previous_term: int) -> LogPosition:
-    """Return the position by which an election ranks a log that ends with a configuration at ``last``.
+    """Return where an election takes a log to end: at ``last``, a configuration, unless a repeated recovery added that.
 
-    In a cluster's second recovery, a voter that already has the listed members appends no entry. Any other voter
-    appends one in a much higher term, so even an older log would win. The election therefore ignores that entry.
+    A cluster's second or later recovery appends no entry on a voter that already has the new members. The other voters
+    append an entry in a much higher term, so even their outdated logs would win the election if that entry counted.
     """
     if previous_term > ELECTION_TERM_GAP and last.term - previous_term >= RECOVERY_TERM_GAP:
         return LogPosition(previous_term, last.index - 1)

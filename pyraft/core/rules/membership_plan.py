@@ -126,7 +126,7 @@ class _Planner:
             self._step("remove", id)
 
     def _place(self, id: str, waiting: tuple[str, ...]) -> None:
-        """Add or move ``id``, after freeing its address. The servers in ``waiting`` wait for it to move."""
+        """Add or move ``id``, after freeing its address. The servers in ``waiting`` cannot move until ``id`` has."""
         address = self._target[id]
         holder = next((server for server in self._members.servers if server.address == address), None)
         if holder is not None and holder.id == id:

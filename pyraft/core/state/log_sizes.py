@@ -43,7 +43,6 @@ class LogSizes:
         self._next_sample = _SAMPLE_BYTES
 
     def grow(self, logs: Sequence[Log], size: int) -> None:
-        """Record that ``logs``, with a total of ``size`` bytes, were appended."""
         if self.total + size < self._next_sample:
             self.total += size
         elif size > len(logs) * _LARGE_BYTES:

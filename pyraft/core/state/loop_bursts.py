@@ -1,7 +1,8 @@
 """The hint that an event loop is still submitting commands, so that they can share a batch.
 
 A web service submits one command from each handler, and releases the GIL in between. Without this hint, the first
-handler of a loop iteration would start a batch, whose work would then interrupt all the others.
+handler of a loop iteration would start a batch, whose work would then interrupt all the others. The commands of one
+iteration are a *burst*.
 
 Commands are queued regardless, and every wait ends by the clock, so nothing depends on a loop running again. Any
 thread may use these classes without a lock: a race can only end a wait early, or leave it to the clock.

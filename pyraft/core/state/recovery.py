@@ -1,7 +1,8 @@
 """The record of a recovery that the cluster has yet to complete. docs/design/snapshots-and-restore.md explains it.
 
-A recovery saves the record in the stable store. A voter that starts empty has none, so a leader that still owes the
-gap also puts the gap's end into its no-op. The first committed entry without that mark completes the recovery.
+A recovery saves the record in the stable store. A leader *owes* the gap until it has skipped those indexes. A voter
+that starts empty has no record, so such a leader also *marks* its no-op with the gap's end. The first entry without
+that mark that a later leader commits completes the recovery.
 """
 
 import struct

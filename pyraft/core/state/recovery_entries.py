@@ -1,6 +1,6 @@
 """The entries with which a recovery puts the new configuration into a log.
 
-These functions only read the log. docs/design/snapshots-and-restore.md explains the terms, under "Recovery".
+These functions only read the log. docs/design/snapshots-and-restore.md, under "Recovery", says why terms are skipped.
 """
 
 from zlib import crc32
@@ -15,7 +15,7 @@ from .node_log import NodeLog
 
 
 def skip_terms(term: int, salt: bytes) -> int:
-    """Return a term far above ``term``, which another ``salt`` is unlikely to give."""
+    """Return a term far above ``term``. A different ``salt`` is unlikely to give the same term."""
     return min(term + RECOVERY_TERM_GAP + crc32(salt) % RECOVERY_TERM_GAP, MAX_TERM)
 
 
@@ -37,7 +37,7 @@ def leader_entries(last: int, term: int, members: Configuration, now: int) -> li
 
 
 def entries_for_election(end: LogPosition, server_id: str, members: Configuration, now: int) -> list[Log]:
-    """Return the entries that follow ``end`` on one of several voters, so that their logs keep their order."""
+    """Return the entries to append at ``end`` on one of several voters, so that the newest log still wins."""
     if end.index < ORIGIN_INDEX:
         # Entry 2 identifies the cluster, so it must be unique. Its term stays low, so that logs with writes win.
         return leader_entries(
