@@ -1,7 +1,7 @@
-"""Find the IDs and times that pydantic has generated in a request of ``call_once``, which a retry may generate anew.
+"""Find the UUIDs and datetimes that pydantic has filled into ``call_once`` arguments. A retry may have new ones.
 
-A *record* here is an encoded object with named fields, such as a model. From cluster version ``COMPARED_IDS`` on,
-these functions decide whether a call is a retry, so their results must never change, or depend on a class.
+A *record* is a dataclass or model, encoded as ``{"$Name": fields}``. From cluster version ``COMPARED_IDS`` on, these
+functions decide whether a call is a retry, so their results must never change or depend on the application's code.
 """
 
 import re
@@ -12,7 +12,7 @@ from typing import Any
 from .._encoding.codec import pack
 
 UNSET = "(unset)"
-"""The key under which an encoded record lists the fields that were not given, and the positions of its defaults."""
+"""The key of a record's *marks*: the names of omitted fields, and the positions of fields that equal their default."""
 
 _UUID = re.compile(r"(urn:uuid:)?\{?(-*[0-9a-fA-F]){32}\}?")
 
@@ -25,7 +25,7 @@ def is_id_or_time(plain: Any) -> bool:
 
 
 def records_in(plain: Any) -> Iterator[tuple[dict[Any, Any], list[Any]]]:
-    """Yield the fields of each record in an encoded value, with its list ``UNSET``."""
+    """Yield the fields and the marks (see ``UNSET``) of each record in an encoded value, at any depth."""
     pending = [plain]
     while pending:
         if type(item := pending.pop()) is list:
@@ -39,16 +39,16 @@ def records_in(plain: Any) -> Iterator[tuple[dict[Any, Any], list[Any]]]:
 
 
 def hash_of_ids(arguments: list[Any]) -> tuple[bytes, bool]:
-    """Return a hash of the IDs and times in the records among encoded arguments, and whether one was generated.
+    """Return a hash of the UUID and datetime fields in the encoded arguments, and whether pydantic filled in any.
 
-    A field at its default does not count, because another release of the caller may lack it.
+    A field that equals its default is skipped, because a retry from another release may lack that field.
     """
     parts, is_generated = [], False
     for content, marks in records_in(arguments):
         for position, (name, item) in enumerate(content.items()):
             if is_id_or_time(item) and position not in marks:
                 value = item if type(item) is str else next(iter(item.values()))
-                # A dump in JSON loses the zone.
+                # Hash a datetime without its time zone, which a request that was saved as JSON does not preserve.
                 parts.append(pack([name, value[:1] if type(value) is list else value]))
                 is_generated |= name in marks
     return sha256(b"".join(sorted(parts))).digest(), is_generated

@@ -10,11 +10,11 @@ OMITTED_TYPE = "(omitted)"
 
 
 class Omitted(Enum):
-    """An ordinary type of the classes that need it, so that the manifest knows which members can decode it."""
+    """A stand-in for an omitted argument. It is registered like any enum, so the manifest tracks who can decode it."""
 
     ARGUMENT = None
 
 
 def is_placeholder(default: object) -> bool:
-    """Return whether a parameter's default has nothing but its identity."""
+    """Return whether a default only means "not given": a ``sentinel``, a bare ``object()`` or ``...``."""
     return type(default) in (sentinel, object) or default is ...

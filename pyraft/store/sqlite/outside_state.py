@@ -1,4 +1,4 @@
-"""Find what a ``SqliteFSM`` keeps outside its database, where a restart would reset it on one member alone."""
+"""Find state that a ``SqliteFSM`` keeps outside its database. A member that restarts would lose it, and diverge."""
 
 import sqlite3
 from collections.abc import Iterator
@@ -15,14 +15,14 @@ REMEDY = "keep it in a table that the schema or a migration creates"
 
 
 def changed_attributes(fsm: Any) -> dict[str, str]:
-    """Describe, by name, the attributes of one class version that its commands evidently change."""
+    """Return a description, by name, of each attribute or iterator that the commands change, judging by their code."""
     writes = fsm.__pyraft_schema__.writes
     found = outside_counters(fsm.__pyraft_schema__) | changed_through_class(writes)
     for place in {*writes.assigned, *writes.modified, *writes.calls}:
         value, called = getattr_static(fsm, place.name, None), writes.calls.get(place, ())
         if place.owner is not None or place.name == "db" or isinstance(value, property):
             continue
-        if value is None:  # It gets its value later.
+        if value is None:  # The type is not known yet, so judge only by how the commands use the attribute.
             is_changed = place in writes.modified or changes_container(called)
         else:
             is_changed = is_modified(writes, place, value) or (is_sequence_source(value) and bool(called))
@@ -33,7 +33,7 @@ def changed_attributes(fsm: Any) -> dict[str, str]:
 
 def other_objects(cursor: sqlite3.Cursor) -> Iterator[tuple[str, str, str]]:
     """Yield the database, the kind and the definition of everything in the temporary and attached databases."""
-    # Reading the temporary database would create it, and every later transaction would have to lock it.
+    # Query only listed databases. Querying an unused ``temp`` would create it, and later transactions would lock it.
     for _, database, _ in cursor.execute("PRAGMA database_list").fetchall():
         if database not in ("main", "_pyraft"):
             rows = cursor.execute(f"SELECT type, sql FROM {quote(database)}.sqlite_master ORDER BY name")  # noqa: S608
