@@ -43,7 +43,17 @@ def test_many_callers_share_requests(cluster):
     assert len(requests) <= 8
 
 
-def test_a_lone_caller_never_waits_for_others(cluster):
+def test_many_callers_that_never_overlap_come_to_share_requests(cluster):
+    requests, renewals = record_requests(cluster.first), []
+    for _ in range(160):
+        renewals.append(cluster.renew_lease(cluster.others[0], "a"))
+        cluster.run(0.015)
+
+    assert all(each.result(TTL) for each in renewals)
+    assert len(requests) < 120
+
+
+def test_a_lone_caller_does_not_wait_for_others(cluster):
     start = cluster.now
     for _ in range(20):
         assert cluster.holds(cluster.others[0])
