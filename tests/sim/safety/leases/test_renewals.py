@@ -61,6 +61,22 @@ def test_a_lone_caller_does_not_wait_for_others(cluster):
     assert (cluster.now - start) / 20 < 0.01
 
 
+@pytest.mark.parametrize("counts", [(200, 200), (50, 100, 150, 200)], ids=str)
+def test_callers_that_renew_one_name_after_another_rarely_wait_for_each_other(cluster, counts):
+    start, ended = cluster.now, []
+
+    def renew_all(count):
+        results = [cluster.holds(cluster.others[0]) for _ in range(count)]
+        ended.append((all(results), cluster.now))
+
+    for count in counts:
+        cluster.scheduler.spawn(f"caller-{count}", lambda count=count: renew_all(count))
+    cluster.run(TTL)
+
+    assert [is_held for is_held, _ in ended] == [True] * len(counts)
+    assert (ended[-1][1] - start) / 200 < 0.01
+
+
 @pytest.mark.parametrize("name", ["", 'a"\\\n', "\0", "名前", "\ud800"], ids=ascii)
 def test_any_string_is_a_name(cluster, name):
     cluster.join(name)
