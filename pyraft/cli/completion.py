@@ -26,8 +26,6 @@ complete -o default -F _pyraft pyraft"""
 
 
 def completion(options: Namespace) -> int:
-    """Print the completion script."""
-
     words = dict(_completions("", make_parser()))
     cases = "\n".join(f'        "{path}") words="{" ".join(choices)}" ;;' for path, choices in words.items())
     paths = "|".join(f'"{path}"' for path in words if path)

@@ -197,12 +197,9 @@ def _stop(members: list[_Member]) -> None:
 
 
 def check_existing_cluster(home: Path, size: int, first_port: int) -> None:
-    """Verify that a cluster left in ``home`` by an earlier run matches ``size`` and ``first_port``.
-
-    Raises:
-        ExitError: The servers would not find each other, or one of them is already running.
-    """
+    """Exit if an earlier run's cluster in ``home`` is running, or would not work with ``size`` and ``first_port``."""
     known = _existing_servers(home)
+    # The configuration of the server with the most up-to-date log.
     members = max(known.values(), key=lambda state: state[:2], default=(0, 0, Configuration()))[2]
     ids = [f"n{number}" for number in range(1, _MAX_SERVERS + 1) if members.find(f"n{number}") is not None]
     if not ids:
@@ -222,9 +219,7 @@ def check_existing_cluster(home: Path, size: int, first_port: int) -> None:
 
 
 def _existing_servers(home: Path) -> dict[str, tuple[int, int, Configuration]]:
-    """Return the last term, last index and configuration of each server in ``home`` that has been in a
-    cluster.
-    """
+    """Return the last term, last index and configuration of each server in ``home`` that has been in a cluster."""
     known = {}
     for number in range(1, _MAX_SERVERS + 1):
         directory = home / f"n{number}"

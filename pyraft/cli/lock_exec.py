@@ -11,6 +11,9 @@ even if ``pyraft lock`` is killed or paused. The two communicate in lines over a
 
 On Linux, the supervisor finds every descendant of the program. Elsewhere, it sees only the process group.
 
+The rest of this file makes Ctrl-C, Ctrl-Z and prompts work as in a shell. The *caller* is ``pyraft lock``, with the
+script or pipeline in its process group. A *witness* is a helper process (see ``Witness``), unrelated to verifications.
+
 This file runs as a script, and must not import pyraft.
 """
 
@@ -25,7 +28,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 lazy import ctypes
 
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36  # Options of prctl(2).
 _SI_KERNEL = 0x80
 """The ``si_code`` on Linux of a signal that the terminal sent."""
 _SAW_CTRL_C = 0x40
@@ -219,8 +222,6 @@ def _pending_interrupt() -> int:
 
 
 class _Supervisor:
-    """The state of a running program and its descendants."""
-
     def __init__(self, channel: int, pid: int, callers_group: int, deadline: float) -> None:
         self._channel = channel
         self._pid = pid
@@ -310,6 +311,7 @@ class _Supervisor:
                 self._handle_stop(pid, os.WSTOPSIG(status))
 
     def _handle_stop(self, pid: int, number: int) -> None:
+        """React to a child that was suspended by Ctrl-Z (SIGTSTP), or because its group needs the terminal."""
         if self._callers_witness and pid == self._callers_witness.pid:
             self._terminal.request(self._callers_group)
             if number == signal.SIGTSTP:

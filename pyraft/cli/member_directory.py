@@ -22,12 +22,9 @@ _FULL_BYTES = 1024 * 1024
 
 
 def require_socket(directory: str, patience: float = 0.0) -> None:
-    """Return once the member's socket accepts a connection.
+    """Return once the member's socket accepts a connection, or raise ``ExitError``.
 
-    Only a member that has just opened its directory is waited for, or any member for ``patience`` seconds.
-
-    Raises:
-        ExitError: No member listens in ``directory``.
+    Wait up to ``patience`` seconds for that, and also for as long as a member has only just opened the directory.
     """
     deadline = time.monotonic() + patience
     while (error := _try_to_connect(directory)) is not None:
@@ -39,7 +36,6 @@ def require_socket(directory: str, patience: float = 0.0) -> None:
 
 
 def is_listening(directory: str) -> bool:
-    """Return whether the member's socket accepts a connection."""
     return _try_to_connect(directory) is None
 
 
@@ -96,7 +92,6 @@ def _explain(directory: str, error: OSError) -> tuple[int, str]:
 
 
 def _socket_advice(directory: str) -> str:
-    """Return the likely reason why a running member has no socket, and the remedy."""
     path = Path(directory, MEMBER_SOCKET)
     if path.exists() and not path.is_socket():
         return "Another file has that name. Remove the file, and restart the member"

@@ -23,6 +23,7 @@ _LOG_INTERVAL = 2.0
 _MAX_VALUE_CHARACTERS = 60
 _CLEAR = "\r\033[K"
 
+# The warning of ``restore`` and ``recover`` about the gap that they leave by default.
 LARGE_TOKENS = (
     "Fencing tokens and revisions will continue with 16 digits, which cannot be undone. If you store them in 32 "
     "bits, pass --advance with a number above that of the lost entries."
@@ -35,12 +36,10 @@ def print_out(text: str) -> None:
 
 
 def print_json(value: Any) -> None:
-    """Print ``value`` as one line of JSON."""
     print_out(json.dumps(value))
 
 
 def print_result(options: Namespace, fields: dict[str, Any], text: str) -> None:
-    """Print ``fields`` if ``--json`` was given, and otherwise ``text``."""
     print_out(json.dumps(fields) if options.json else text)
 
 
@@ -168,13 +167,10 @@ def discard_output(stream: TextIO) -> None:
 
 
 def write(text: str, stream: TextIO, end: str = "\n") -> None:
-    """Write and flush ``text``.
+    """Write and flush ``text``, or raise BrokenPipeError.
 
     File names are written as their original bytes. Other characters that the stream cannot encode become
     backslash escapes.
-
-    Raises:
-        BrokenPipeError: The reader has closed the pipe.
     """
     try:
         # Use a single write. With unbuffered output, as in containers, another process could write before the
@@ -237,7 +233,6 @@ class ProgressLine(AbstractContextManager["ProgressLine", None]):
             print(end=_CLEAR, file=sys.stderr, flush=True)
 
     def add(self, count: int) -> None:
-        """Record ``count`` more bytes or items."""
         self._done += count
         now = time.monotonic()
         if self._on_done is not None and self._done >= self._total:
@@ -279,7 +274,6 @@ class _CountingReader:
 
 
 def format_size(count: int) -> str:
-    """Format a byte count in decimal units."""
     if count < 1000:
         return f"{count} bytes"
     size = float(count)
@@ -291,11 +285,7 @@ def format_size(count: int) -> str:
 
 
 def confirm(options: Namespace, description: str, question: str) -> None:
-    """Print ``description`` and prompt for confirmation, unless ``--yes`` was given.
-
-    Raises:
-        ExitError: The user declined, or there is no input.
-    """
+    """Print ``description``, and exit unless the user confirms or has given ``--yes``."""
     print_safely(description, sys.stderr)
     if options.yes:
         return
@@ -311,6 +301,5 @@ def confirm(options: Namespace, description: str, question: str) -> None:
 
 
 def print_server_warning(headers: Mapping[str, str]) -> None:
-    """Print the warning in a response's headers to standard error, if there is one."""
     if warning := headers.get("pyraft-warning"):
         print_safely(printable(f"pyraft: warning: {warning}"), sys.stderr)

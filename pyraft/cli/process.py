@@ -25,10 +25,11 @@ class ProgramInterrupt(KeyboardInterrupt):
 class CtrlC(AbstractContextManager["CtrlC", None]):
     """A context manager that ends the process with SIGINT if Ctrl-C has interrupted the block.
 
-    A shell stops its script only if it has received the SIGINT too, and the command dies of that signal.
+    A shell stops its script only if it has received the SIGINT too, and the command dies of that signal. A command that
+    merely exits with 130 would let the script continue. A ``Witness`` process tells Ctrl-C from a SIGINT of ``kill``.
 
     Attributes:
-        interrupt: The exception that ended the command, which the block sets. Another process may have caused it.
+        interrupt: The interruption that has ended the command, whatever sent it. The code in the block sets it.
     """
 
     def __init__(self, is_enabled: bool) -> None:

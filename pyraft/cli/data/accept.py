@@ -1,4 +1,8 @@
-"""The ``accept`` command, which lets a stopped server that refuses calls serve the state that it has."""
+"""The ``accept`` command, which lets a stopped server that refuses calls serve the state that it has.
+
+A server refuses calls if a verification has stored a verdict against it, or if a replay of its log contradicts the
+recorded outcomes of the original run. An operator who intended the change runs this command to delete both.
+"""
 
 from argparse import Namespace
 from contextlib import ExitStack
@@ -15,7 +19,7 @@ from .views import store_errors
 
 
 def accept(options: Namespace) -> int:
-    """Delete the majority's verdict and the record of the original run. The log and the snapshots stay."""
+    """Delete the verdict and the recorded outcomes. The log and the snapshots stay."""
     with exit_on_error(), ExitStack() as opened:
         store = open_for_reading(options, opened)
         id, verdict = store.server_id or "", load_verdict(store)

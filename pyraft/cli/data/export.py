@@ -40,7 +40,7 @@ def export(options: Namespace) -> int:
     with _explain_full_disk(), TemporaryFile() as spool:
         index = _read_backup(options.backup, prefix, spool) if options.backup else _download(options, spool)
         spool.seek(0)
-        # The last field of a line is its value, its ttl or the mark of an ephemeral key.
+        # Avoid parsing: a line ends with ``true`` if the key is ephemeral, a number if it has a ttl, or else a string.
         kinds = Counter(
             "ephemeral" if line.endswith(b"true}\n") else "permanent" if line.endswith(b'"}\n') else "ttl"
             for line in spool
@@ -71,7 +71,6 @@ def read_entries(options: Namespace) -> Iterator[dict[str, Any]]:
 
 
 def count_keys(count: int) -> str:
-    """Format a number of keys."""
     return f"{count} key{'' if count == 1 else 's'}"
 
 
@@ -169,4 +168,4 @@ def _keys(state: BinaryIO) -> Iterator[tuple[str, Cell, float | None]]:
     table, store = session_snapshot.read_store(state)
     ttls = table.key_ttls()
     for key, cell in store_snapshot.read_keys(store):
-        yield key, cell, ttls.get(cell[2])
+        yield key, cell, ttls.get(cell[2])  # A cell is a value, its revision and its session.

@@ -1,4 +1,8 @@
-"""The earlier states that a stopped server's snapshots and log, and a backup, can rebuild."""
+"""The earlier states that a stopped server's snapshots and log, and a backup, can rebuild.
+
+``pyraft rewind`` needs the state before a given entry. It loads a *start*, which is a snapshot, a backup or the empty
+state, and replays the log from there. This module finds the usable starts, and chooses one.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -23,8 +27,6 @@ from .views import store_errors
 
 
 class Start(NamedTuple):
-    """A state from which a replay can begin."""
-
     name: str
     meta: SnapshotMeta
     open: Callable[[], AbstractContextManager[BinaryIO]] | None  # None for the empty state
@@ -43,6 +45,7 @@ class History:
         self._store, self._snapshots, self._warn = store, snapshots, warn
         self.entries = range(store.first_index() or 1, store.last_index() + 1)
         self.committed = store.get_commit_index()
+        # The checkpoint and the intact snapshots. Each shows which term the history has at its index.
         self._known = [*filter(None, [load_checkpoint(store)])]
         self._starts: list[Start] = []
         for _, index in snapshots.unreadable():
@@ -79,15 +82,12 @@ class History:
         return None if size == meta.size else f"it has {size} bytes instead of {meta.size}"
 
     def add_backup(self, path: str) -> Start:
-        """Add a backup as a start. If it names no cluster, only its position and its members can be compared.
-
-        Raises:
-            ExitError: The file is corrupt, or contradicts the log.
-        """
+        """Add a backup as a start, or exit if it is corrupt or contradicts the log."""
         meta = _verify_file(path)
         if are_different_clusters(meta.lineage, load_checksums(self._store)):
             raise self.refusal(CORRUPT, f"{path} belongs to another cluster. Use a backup of this cluster")
         meta = replace(meta, lineage=b"")  # The log need not reach back to the backup's checksums.
+        # A backup may name no cluster, so its position and its members are compared too.
         terms = {known.index: known.term for known in self._known}
         if self.entries:
             nearest = min(max(meta.index, self.entries[0]), self.entries[-1])
@@ -117,11 +117,7 @@ class History:
         return known.get(nearest, Configuration())
 
     def newest_start(self, before: int) -> Start:
-        """Return the latest start that leads to the state before an entry. It depends least on the code.
-
-        Raises:
-            ExitError: There is none.
-        """
+        """Return the latest start that leads to the state before an entry, so that the least is replayed, or exit."""
         if usable := [start for start in self._starts if before in self._reach(start)]:
             return max(usable, key=lambda start: start.meta.index)
         log, advice = "is empty", "Try another member, whose log may differ"
@@ -136,12 +132,13 @@ class History:
         raise self.refusal(NEGATIVE, f"cannot reach the state before entry {before}: the log {log}. {advice}")
 
     def _reach(self, start: Start) -> range:
+        """Return the values of ``--before`` that a replay from ``start`` can reach."""
         first = start.meta.index + 1
         return range(first, (self.entries.stop if first in self.entries else first) + 1)
 
     def refusal(self, code: int, reason: str) -> ExitError:
         """Return an error that also lists the entries that can be reached."""
-        spans: dict[int, int] = {}  # the first entry by the last
+        spans: dict[int, int] = {}  # The start of each reachable range, by its end.
         for reach in sorted(map(self._reach, self._starts), key=lambda reach: reach.start):
             spans.setdefault(reach[-1], reach[0])
         listed = ", ".join(

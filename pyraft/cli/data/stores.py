@@ -1,6 +1,7 @@
 """Opening a stopped server's stores, with ``--log-store``, ``--stable-store`` and ``--snapshot-store``.
 
-The directory is always locked before a factory runs, because a custom store may have no lock of its own.
+Each of these options names a *factory*, the application's class or function that opens a custom store. The
+directory is always locked before a factory runs, because a custom store may have no lock of its own.
 """
 
 import os
@@ -147,7 +148,7 @@ def _create(options: Namespace, name: str, opened: ExitStack) -> Any:
             _check_kind(name, text, factory)  # Another kind of store would create its files among this one's.
         try:
             store = create_part(flag(name), text, factory, location, opened)
-        except StorageError:  # It passes unchanged, because its class decides the exit code.
+        except StorageError:  # Raise it unchanged, because its class decides the exit code.
             _warn(name, text, f"cannot open {location}. First check that the server uses this factory")
             raise
         if not existed and os.path.lexists(location):  # Only the application knows what it has put there.
