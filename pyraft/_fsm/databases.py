@@ -23,7 +23,11 @@ _HEADER_BYTES = 100
 def refuse_database(
     name: str, source: Any, has_meta: bool, class_version: int | None, check: Callable[[], None]
 ) -> nullcontext[None]:
-    """Stand in for ``open_database`` of the state machine ``name``, which cannot import a database."""
+    """Raise SnapshotFailedError if ``source`` is a database, because the state machine ``name`` cannot import it.
+
+    This stands in for ``Capabilities.open_database``, so it takes ``check`` and returns a context. ``has_meta`` means
+    that the caller of ``Raft.restore`` has declared ``source`` to be a snapshot, which may use SQLite's format.
+    """
     is_database = not has_meta and find_database(source) is not None
     if not is_database and (not has_meta or class_version is not None):
         is_database = peek_header(source).startswith(MAGIC)
@@ -42,7 +46,7 @@ def check_has_no_version(class_version: int | None) -> None:
 
 
 def refuse(reason: str) -> NoReturn:
-    # The cause tells the HTTP route that the file is not corrupt.
+    # The HTTP route of a restore reads ``__cause__`` to tell an unsuitable file from a corrupt one.
     cause = UnsupportedProtocolError(reason)
     raise SnapshotFailedError(f"cannot import this file: {reason}. Nothing was changed") from cause
 
@@ -60,7 +64,6 @@ def find_database(source: Any) -> Path | None:
 
 
 def read_only_uri(path: Path) -> str:
-    """Return the URI that opens the database at ``path`` for reading only."""
     # Path.as_uri() imports modules, which a server's threads must not do.
     return f"file://{quote(bytes(path))}?mode=ro"
 
@@ -92,6 +95,7 @@ def _name_of(file: Any) -> str | None:
 
 
 def peek_header(file: Any) -> bytes:
+    """Return the first bytes of an open file without consuming them, or no bytes if that is impossible."""
     with suppress(Exception):  # A user-provided file may raise anything, which the restore then reports.
         if can_rewind(file):
             offset, header = file.tell(), file.read(_HEADER_BYTES)

@@ -1,4 +1,9 @@
-"""Write and read the optional data that pyraft puts before an application's snapshot."""
+"""Write and read the optional data that pyraft puts before an application's snapshot.
+
+``Sessions`` and ``VersionedFSM`` may write a *prefix*, which a restore recognizes by its first bytes, the *mark*. They
+omit a prefix that has nothing to say, so the snapshot keeps the application's own format. If the application's data
+happens to start with the mark, the prefix is written anyway, or a restore would mistake that data for a prefix.
+"""
 
 from io import RawIOBase
 from typing import Any, BinaryIO
@@ -11,7 +16,7 @@ _CHUNK_BYTES = 1 << 20
 
 
 def persist_unambiguously(captured: FSMSnapshot, sink: SnapshotSink, mark: bytes, prefix: bytes) -> None:
-    """Write ``captured``, and put ``prefix`` before it only if it starts with ``mark``, as the prefix does."""
+    """Write ``captured``, preceded by ``prefix`` only if the data itself starts with ``mark``."""
     guarded = _DisambiguatingSink(sink, mark, prefix)
     persist_checked(captured, guarded)
     guarded.write_buffered()

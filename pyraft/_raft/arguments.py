@@ -8,9 +8,7 @@ from .._util.fs import check_directory_path
 from ..config import Config
 from ..core.apply.disk_fsm import DiskFsm
 from ..core.rules.membership import MembershipChange
-from ..errors import (
-    ConfigError,
-)
+from ..errors import ConfigError
 from ..fsm import FSM
 from ..logstore.base import LogStore, StableStore
 from ..runtime.threads import Runtime

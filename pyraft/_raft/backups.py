@@ -9,12 +9,12 @@ from ..errors import ReadTimeoutError, UnsupportedProtocolError
 from ..futures import RaftFuture, SnapshotFuture
 
 _READ_SECONDS = 15.0
-"""How long a backup waits for a read index. The wait starts again if the index is known and entries were applied."""
+"""How long one attempt waits until a read index is known and applied."""
 
 
 def start_when_current(node: Node, target: str | BinaryIO, future: SnapshotFuture) -> None:
     """Start the backup once the state machine has applied a new read index, or else fail ``future``."""
-    # Import on the caller's thread, because a server thread starts the backup.
+    # Import this on the caller's thread. A server's thread starts the backup, and must not import modules.
     from ..snapshots import backup_file  # noqa: F401
 
     context = node.context
@@ -29,7 +29,8 @@ def _on_read(
     error = read.exception()
     if error is None:
         node.backups.start(target, future)
-    # Progress alone is not enough: a follower may keep receiving entries although it cannot reach the leader.
+    # Wait again if the read has its index, and the state machine is working toward it. Progress alone is not enough:
+    # a follower may keep receiving entries although it cannot reach the leader.
     elif (
         isinstance(error, ReadTimeoutError)
         and error._is_confirmed

@@ -1,4 +1,8 @@
-"""The steps of ``Raft.migrate`` for each kind of state machine."""
+"""The steps of ``Raft.migrate`` for each kind of state machine.
+
+A ``Replicated`` or ``SqliteFSM`` has a ``capabilities.schema``, and a ``VersionedFSM`` has none. Each kind has its own
+migration entry, which this member submits, unless it can leave that to the duties of ``Sessions``.
+"""
 
 from collections.abc import Callable
 from typing import Any

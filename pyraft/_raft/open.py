@@ -58,9 +58,9 @@ class ServerComponents:
     abort: Callable[[], None]
     """Closes everything that was opened, if no server can be created. The caller keeps what it passed in."""
     state_directory: str | None = None
-    record: RecordFile | None = None
-    permit: FoundingPermit | None = None
-    has_remote_clients: bool = False
+    record: RecordFile | None = None  # The outcomes of commands, with which a replay is compared.
+    permit: FoundingPermit | None = None  # The file through which ``pyraft init`` lets it found a cluster.
+    has_remote_clients: bool = False  # Whether the client port of a ``Server`` counts as beyond loopback.
     directory: str | None = None
 
     @property
@@ -116,6 +116,7 @@ def open_components(
     if transport is None:  # The transport checks this too, but only after the directory has been created.
         check_member_port(cast("str", address), "address", tls)
     with ExitStack() as opened:
+        # ``storage`` is closed when the server stops. The rest of ``opened`` is closed here only after a failure.
         storage = opened.enter_context(ExitStack())
         is_custom, directory = stable_store is not None, None
         if is_custom and not _is_default_store(path, log_store, stable_store):
@@ -143,7 +144,7 @@ def open_components(
         if is_custom:
             log_store = _adopt_stores(id, directory, log_store, stable_store, snapshot_store)
         permit = FoundingPermit(os.fsdecode(path))
-        permit.withdraw()
+        permit.withdraw()  # An earlier run may have left its file.
         record = RecordFile(os.fsdecode(path))
         storage.callback(record.close)
         abort = opened.pop_all().close

@@ -25,11 +25,7 @@ def display_name(text: str) -> str:
 
 
 def check_new_id(id: str, prefix: str = "") -> None:
-    """Raise ConfigError if ``id`` has surrounding whitespace or invisible characters.
-
-    Args:
-        prefix: Text to put at the start of the error message.
-    """
+    """Raise ConfigError, starting with ``prefix``, if ``id`` has surrounding whitespace or invisible characters."""
     problem = _name_problem(id)
     if problem is not None:
         raise ConfigError(
@@ -51,7 +47,6 @@ def split_address(address: object, name: str) -> tuple[str, int]:
     The host is not validated, so that any host that works in practice is accepted.
 
     Args:
-        address: The value to parse.
         name: The name of the argument or setting, for the error message.
 
     Raises:
@@ -71,11 +66,7 @@ MEMBER_SOCKET = "member.sock"
 
 
 def unix_path(address: object, name: str) -> str | None:
-    """Return the absolute path in an address of the form ``unix:PATH``, or None for any other address.
-
-    Raises:
-        ConfigError: If the path is empty or contains a null character.
-    """
+    """Return the absolute path in ``unix:PATH``, or None for another address. An invalid path raises ConfigError."""
     if not isinstance(address, str) or not address.startswith("unix:"):
         return None
     path = address.removeprefix("unix:")
@@ -93,7 +84,6 @@ def is_wildcard_host(host: str) -> bool:
 
 def is_loopback(host: str) -> bool:
     """Return whether ``host`` is "localhost" or a loopback address. No name is looked up."""
-
     try:
         address = ip_address(host.removeprefix("[").removesuffix("]"))
     except ValueError:
@@ -108,7 +98,6 @@ def listens_on_loopback(address: str, name: str) -> bool:
         ConfigError: If ``address``, the value of the argument ``name``, is not of the form host:port.
         TransportError: If its host cannot be resolved, which may be temporary.
     """
-
     host, port = split_address(address, name)
     if is_wildcard_host(host):
         return False
@@ -213,7 +202,6 @@ def is_loopback_address(address: str) -> bool:
 
 
 def _is_ip(host: str) -> bool:
-
     try:
         ip_address(host.removeprefix("[").removesuffix("]"))
     except ValueError:

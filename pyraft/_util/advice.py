@@ -2,6 +2,8 @@
 
 Messages suggest calls such as ``remove_server('n3')``, which an operator who only has the CLI cannot make.
 The patterns match the call and not the sentence around it, so messages can be reworded freely.
+
+This module also has the texts that several layers share, such as those of a server that waits for ``pyraft init``.
 """
 
 import errno
@@ -27,7 +29,7 @@ NO_NEW_CLUSTER = (
     f"{_NO_CLUSTER_FOUND}, and it may not found one by itself. For a first start, give it a list of members, and "
     f"run the `pyraft init` command that it logs. Otherwise, {_LOST_DATA}"
 )
-"""The text for a server without a list, and for callers who must not learn the path of the data directory."""
+"""The text for a server without a list of members, and for callers who must not learn the data directory's path."""
 BOOTSTRAP_FORBIDDEN = (
     "allow_new_cluster is false. For a first start, start the server without the setting. "
     f"Otherwise, {_LOST_DATA}"
@@ -44,8 +46,8 @@ SECOND_WORKER_HINT = (
 
 _STRING = r"""('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
 """A string as ``repr`` formats it."""
-_MEMBER = rf"{_STRING}: '[^']*:[0-9]+'"
-_NO_VALUE = r"(?![\w'\"{])"
+_MEMBER = rf"{_STRING}: '[^']*:[0-9]+'"  # One item of a dict such as {'n1': 'host:7000'}.
+_NO_VALUE = r"(?![\w'\"{])"  # No value follows, so the message only names an argument, as in "tls=".
 
 
 def _member_list(*strings: str) -> str:

@@ -1,7 +1,8 @@
 """Recognize a call whose result is tested on the spot, as in ``if lock.acquire():``.
 
-Such code cannot read the future that the call returns, so it is certainly wrong. Any other test of a future may
-be a check for None.
+The call returns a future, which is always true, so such code would proceed without the lock. The client's future
+(client/recipes/grants.py) therefore notes where it was created, and compares that with where its truth is tested.
+Only a test on the spot is certainly wrong, because any other test of a future may be a check for None.
 """
 
 import dis

@@ -157,11 +157,7 @@ def check_utf8_path(path: str) -> None:
 
 
 def make_directory(path: Path) -> None:
-    """Durably create the directory ``path`` and any missing parents.
-
-    Raises:
-        OSError: If the directory cannot be created, or the path exists and is not a directory.
-    """
+    """Durably create the directory ``path`` and any missing parents, or raise OSError."""
     if path.is_dir():
         return
     if path.parent != path:

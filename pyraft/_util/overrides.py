@@ -1,4 +1,7 @@
-"""Optional methods, whose defaults the server replaces with something cheaper than a call."""
+"""Tell whether a store implements an optional method of its interface, such as ``LogStore.check_files``.
+
+If it does not, the server skips the call, or uses a cheaper way than the interface's default.
+"""
 
 from collections.abc import Callable
 from typing import Any

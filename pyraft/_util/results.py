@@ -1,7 +1,10 @@
 """The form in which members compare the results of a ``VersionedFSM``.
 
-Members of different releases compare these bytes, so a change needs new schemes in core/apply/record/outcomes.py.
-See docs/design/releases.md.
+A result may be any object, and equal results must give equal bytes on every member. Dicts are therefore sorted, long
+values are hashed, and a part that is not a plain value is replaced by ``_MARKER``, and so is not compared.
+
+Members of different releases compare these bytes, so a changed encoding needs new numbers (*schemes*) in
+core/apply/record/outcomes.py. See docs/design/releases.md.
 """
 
 from collections.abc import Callable
@@ -21,20 +24,18 @@ _MARKER, _NAN, _LONG_STR, _LONG_BYTES, _LARGE_INT, _PAIRS = range(6)  # MessageP
 _MAX_DEPTH = 64  # A RecursionError would depend on the interpreter.
 _MAX_VALUES = 1_000_000  # Shared parts count each time, so a small result could otherwise take forever.
 _MAX_LENGTH = 64  # Longer strings are hashed, which bounds the memory.
-# For more, hashlib releases the GIL, which is slow to reacquire. Each full piece counts toward _MAX_VALUES, so
-# this size is part of the format and must not be tuned.
+# For a longer input, hashlib releases the GIL, which is slow to reacquire. Each full piece counts toward _MAX_VALUES,
+# so this size is part of the format and must not be tuned.
 _PIECE_BYTES = 2047
 
 
 class ResultEncoder:
     """The encoder of one server's results. FSM thread only.
 
-    It calls only the methods of the built-in types, so it runs no code of the application, and consumes nothing.
+    It calls only the methods of the built-in types, so it runs no application code and consumes no iterator.
     """
 
     def __init__(self, name: str) -> None:
-        """Create an encoder whose warning refers to the state machine as ``name``."""
-
         self._pack: Callable[[object], bytes] = msgpack.Packer(unicode_errors="surrogatepass").pack
         self._extension = msgpack.ExtType
         self._name = name

@@ -8,11 +8,7 @@ NOT_UTF8 = "is not UTF-8 text. Save it as UTF-8; Windows PowerShell's > writes U
 
 
 def decode_text(data: bytes, name: str | PathLike[str]) -> str:
-    """Decode the content of the file ``name``, which may start with a byte order mark.
-
-    Raises:
-        ConfigError: The content is in another encoding, or is not text.
-    """
+    """Decode the UTF-8 content of the file ``name``, which may start with a byte order mark, or raise ConfigError."""
     text = data.decode("utf-8-sig", "surrogateescape")
     if not is_text(text):
         raise ConfigError(f"{name} {NOT_UTF8}")
