@@ -122,12 +122,7 @@ class MembershipStep:
 
 
 def check_configuration(configuration: Configuration) -> None:
-    """Check that a cluster could operate with ``configuration``.
-
-    Raises:
-        ConfigError: If it is not a Configuration, has no voter, or has an ID or address that is empty,
-            duplicated or cannot be encoded.
-    """
+    """Raise ConfigError unless a cluster could operate with ``configuration``."""
     if not isinstance(configuration, Configuration):
         raise ConfigError(
             f"expected a Configuration, got {configuration!r}. Create one, for example with "
@@ -188,7 +183,6 @@ def check_sendable(name: str, text: str) -> None:
 
 def encode_configuration(configuration: Configuration) -> bytes:
     """Encode ``configuration`` exactly as hashicorp/raft does."""
-
     packed: bytes = msgpack.packb(
         {
             "Servers": [
@@ -202,12 +196,7 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """Decode a configuration.
-
-    Raises:
-        CorruptStoreError: If ``data`` is not a valid configuration.
-    """
-
+    """Decode a configuration, or raise CorruptStoreError."""
     _check_length(data)
     try:
         outer: Any = msgpack.unpackb(data, raw=True, strict_map_key=False)
@@ -219,18 +208,12 @@ def decode_configuration(data: bytes) -> Configuration:
 
 def encode_peers(configuration: Configuration) -> bytes:
     """Encode the voters' addresses in the legacy peer list format of hashicorp/raft snapshots."""
-
     packed: bytes = msgpack.packb([s.address.encode() for s in configuration.voters], use_bin_type=False)
     return packed
 
 
 def decode_peers(data: bytes) -> Configuration:
-    """Decode a legacy peer list into a configuration of voters whose IDs are their addresses.
-
-    Raises:
-        CorruptStoreError: If ``data`` is not a list of addresses.
-    """
-
+    """Decode a legacy peer list into voters whose IDs are their addresses, or raise CorruptStoreError."""
     _check_length(data)
     try:
         raw_addresses: Any = msgpack.unpackb(data, raw=True)

@@ -33,7 +33,7 @@ OTHER_CLUSTER = RpcHeader("\0other cluster")
 class _Request:
     """The cluster ID and the generations that any request can carry.
 
-    They are not dataclass fields. A custom codec may omit them, and a codec that sends every field does.
+    They are not dataclass fields, so a custom codec that sends only the fields leaves them out. That is allowed.
     """
 
     __slots__ = ("_cluster_id", "_generations")

@@ -171,7 +171,6 @@ class LeadershipCounter:
             self.waiters.notify()
 
     def close(self) -> None:
-        """Record that the server has stopped, and wake the subscribers."""
         self.is_closed = True
         self.waiters.notify()
 
