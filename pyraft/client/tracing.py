@@ -77,7 +77,6 @@ class ClientTracing:
 
     def current_span(self) -> SpanContext | None:
         """Return the calling code's span context, or None if it is not sampled."""
-
         context = trace.get_current_span().get_span_context()
         return context if context.is_valid and context.trace_flags.sampled else None
 
@@ -88,7 +87,6 @@ class ClientTracing:
 
         The span has the attributes that OpenTelemetry's semantic conventions define for HTTP clients.
         """
-
         spans = [command.span for command in batch if command.span is not None]
         if not spans:
             return post({})

@@ -1,4 +1,7 @@
-"""Runs a client's updates of one key in turn. Side by side, n updates would conflict about n * n / 2 times."""
+"""Run one client's calls of ``Client.update`` for the same key one after another.
+
+An update is a read and a compare-and-set, so n concurrent updates would conflict about n * n / 2 times.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -20,7 +23,7 @@ class _Waiter(NamedTuple):
 class Turns:
     """The updates that wait for an earlier update of their key. Thread-safe.
 
-    Either its turn or its timer removes a waiter, so an update never starts after its timeout was reported.
+    A waiter is removed either to start it or to time it out, so an update never starts after a reported timeout.
     """
 
     def __init__(self, runtime: Runtime, timers: Timers, worker: SerialWorker) -> None:
@@ -64,7 +67,7 @@ class Turns:
         self._worker.submit(partial(self._start_next, key))
 
     def _start_next(self, key: str) -> None:
-        # Every start fails at once if the client is closed, and recursion would exhaust the stack.
+        # This is a loop because every start fails at once in a closed client, and recursion would exhaust the stack.
         while True:
             with self._lock:
                 if not self._waiting[key]:

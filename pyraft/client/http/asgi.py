@@ -1,4 +1,4 @@
-"""A transport that calls the ASGI application of a server in the same process, without a socket."""
+"""The transport of ``Server.client``, which calls the server's ASGI application directly, without a socket."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -16,10 +16,7 @@ class AsgiTransport(HttpTransport):
     """A transport that runs an ASGI application on the calling thread, one request at a time."""
 
     def __init__(self, new_app: Callable[[], AsgiApp]) -> None:
-        """Create a transport with its own event loop and application.
-
-        An application is tied to one event loop, so ``new_app`` must return a new one on each call.
-        """
+        """Create a transport. An application is tied to one event loop, so ``new_app`` must return a new one."""
         self._app = new_app()
         self._created_loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[Any] | None = None
@@ -141,7 +138,6 @@ class _Exchange:
         return {"type": "http.request", "body": body, "more_body": False}
 
     async def send(self, message: dict[str, Any]) -> None:
-        """Accept a part of the response from the application."""
         if message["type"] == "http.response.start":
             self.status = message["status"]
             self._headers = {
@@ -155,7 +151,6 @@ class _Exchange:
         await asyncio.sleep(0)
 
     def response(self) -> HttpResponse:
-        """Return the complete response."""
         return HttpResponse(self.status, self._headers, b"".join(self._body))
 
 

@@ -1,4 +1,4 @@
-"""Decoding of session and read responses. This module loads msgpack and the store."""
+"""Decode the msgpack bodies of the responses to commands and reads. This module loads msgpack and the store."""
 
 from io import BytesIO
 from typing import Any
@@ -35,12 +35,13 @@ def decode_fields(endpoint: Endpoint, response: HttpResponse, count: int) -> lis
 
 
 def decode_listing(endpoint: Endpoint, response: HttpResponse) -> tuple[int, tuple[Any, RaftError | None]]:
-    """Decode a series of responses with one page each. Return their index, and one result that has all rows.
+    """Decode a body that has one response for each page of a list. Return the log index, and one result with all rows.
 
-    The rows are decoded as they are consumed, because one long call into C would stop the other threads.
+    A response is ``[version, index, [result]]``, and has a fourth field if another response follows. Its result is a
+    page, ``[rows, has_more]``. The rows are decoded lazily, because one long call into C would stop the other threads.
 
     Raises:
-        TransportError: The series lacks its last response, which is the only one without a fourth field.
+        TransportError: The body lacks its last response.
     """
     frames = [frame for frame in msgpack.Unpacker(BytesIO(response.body), max_buffer_size=0)]
     match frames:

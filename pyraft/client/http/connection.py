@@ -57,7 +57,7 @@ class LivenessCheck(NamedTuple):
 
     @property
     def interval(self) -> float:
-        """The seconds between probes. It takes several, because a load balancer may send one to a paused server."""
+        """The seconds between probes. Several may fail, because a load balancer may send one to a paused server."""
         return self.seconds / 6
 
 
@@ -90,7 +90,6 @@ class Connection:
         idle_timeout: If set, each socket call may take this many seconds, whatever the deadline.
         liveness: If set, an operation times out earlier if the server fails this check.
         will_close: Whether the server closes the connection after the current response.
-        is_interrupted: Whether ``interrupt`` was called.
     """
 
     def __init__(self, sock: socket.socket, now: Callable[[], float]) -> None:
@@ -109,12 +108,11 @@ class Connection:
         self._is_first_chunk = False
 
     def send(self, data: bytes) -> None:
-        """Send all of ``data``."""
         self._awaits_head = True
         liveness, responded = self.liveness, self._now()
         sent = self._call(self._sock.send, data)
         while sent < len(data):
-            # The probes may renew a session, so a steady upload needs them too.
+            # A session's probe is also its keepalive, so probe even while the upload makes progress.
             if liveness is not None and self._now() - responded >= liveness.interval:
                 if liveness.probe(liveness.interval):
                     responded = self._now()
@@ -194,7 +192,6 @@ class Connection:
             self._sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close the socket."""
         self._sock.close()
 
     # ── Framing ──
@@ -269,7 +266,7 @@ class Connection:
         now = self._now()
         deadline = now + self.idle_timeout if self.idle_timeout else self.deadline
         while (remaining := deadline - now) > 0:
-            # Setting a timeout is a system call. A somewhat shorter one also suits the following requests.
+            # Setting a timeout is a system call. A timeout below the remaining time can stay for later requests too.
             if not remaining / 2 <= self._timeout <= remaining:
                 self._set_timeout(max(remaining * 0.75, min(remaining, 0.05)))
             try:
@@ -303,11 +300,7 @@ class Connection:
 
 
 class ResponseStream(BufferedReader):
-    """The body of a connection's current response, as a file.
-
-    Attributes:
-        headers: The response's headers, with lowercase names.
-    """
+    """The body of a connection's current response, as a file. The names in ``headers`` are lowercase."""
 
     def __init__(self, connection: Connection, headers: Mapping[str, str]) -> None:
         super().__init__(_RawBody(connection), _RECEIVE_BYTES)

@@ -7,17 +7,10 @@ from ...transport.tls import Certificates, Tls, build_context
 
 
 class TlsContexts:
-    """A source of TLS contexts that follows certificate rotation.
-
-    Call it for each new connection. Thread-safe.
-    """
+    """A source of TLS contexts that follows certificate rotation. Call it for each new connection. Thread-safe."""
 
     def __init__(self, tls: Tls, runtime: Runtime) -> None:
-        """Build the initial context.
-
-        Raises:
-            ConfigError: The certificates or the key are invalid.
-        """
+        """Build the initial context, or raise ``ConfigError`` if the certificates or the key are invalid."""
         self._certificates = Certificates(runtime, tls, for_client=True)
         self._latest = tls, build_context(tls, "connect")
 

@@ -1,4 +1,4 @@
-"""Reads a list of keys or of dead letters as it was at one log index, whatever its size."""
+"""The reads behind ``Client.list`` and ``Queue.dead_letters``, which return the rows at one log index."""
 
 from collections.abc import Callable
 from typing import Any
@@ -24,7 +24,7 @@ def read_listing[T](
     response, because a second page would show a later state.
 
     Args:
-        read_of: Returns the read of a number of rows.
+        read_of: Given a number of rows, returns the read of such a page. Its result is ``[rows, has_more]``.
     """
     first_page = read_of(min(limit, _PAGE_ROWS))
 

@@ -1,4 +1,9 @@
-"""A dict-like view of the key-value store, with reads from a local cache."""
+"""A dict-like view of the key-value store, with reads from a local cache.
+
+A watch keeps the ``MappingCache`` up to date. The mapping also records its own writes there at once, so the two sources
+can arrive in either order. The higher revision wins, and a *tombstone* keeps the revision at which a key was deleted. A
+watch needs a quorum, so a mapping with ``max_age`` uses a stale read of the keys until the first snapshot arrives.
+"""
 
 import builtins
 import json
@@ -58,27 +63,21 @@ class KeyValueClient(Protocol):
     """The methods of ``Client`` that a ``ReplicatedDict`` calls."""
 
     @property
-    def _context(self) -> ClientContext:
-        """The client's context in the current process."""
+    def _context(self) -> ClientContext: ...
 
-    def get(self, key: str) -> RaftFuture[Entry | None]:
-        """Read a key."""
+    def get(self, key: str) -> RaftFuture[Entry | None]: ...
 
     def list(
         self, prefix: str, *, after: str = "", limit: int | None = None, max_age: float = 0.0
-    ) -> RaftFuture[builtins.list[Entry]]:
-        """Read the first keys that start with ``prefix``."""
+    ) -> RaftFuture[builtins.list[Entry]]: ...
 
-    def put(self, key: str, value: bytes, *, expect: int | None) -> RaftFuture[int]:
-        """Set a key."""
+    def put(self, key: str, value: bytes, *, expect: int | None) -> RaftFuture[int]: ...
 
     def write(
         self, puts: Mapping[str, bytes], deletes: Iterable[str] = (), expect: Mapping[str, int] | None = None
-    ) -> RaftFuture[int]:
-        """Set and delete several keys atomically."""
+    ) -> RaftFuture[int]: ...
 
-    def _send(self, description: str, data: bytes, transform: Callable[[Any], Any]) -> RaftFuture[Any]:
-        """Send a command, and return a future of its transformed result."""
+    def _send(self, description: str, data: bytes, transform: Callable[[Any], Any]) -> RaftFuture[Any]: ...
 
 
 class ReplicatedDict(MutableMapping[str, Any]):
@@ -119,7 +118,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
         self._max_age = max_age
         self._is_closed = False
         self._caches: dict[ClientContext, MappingCache] = {}  # A forked child adds its own.
-        if not is_before_uwsgi_fork():
+        if not is_before_uwsgi_fork():  # A running thread could make the forked workers hang.
             self._caches[core] = MappingCache(core, prefix)
             self._caches[core].start()
 
@@ -306,10 +305,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
             cache.stop()
 
     def _snapshot_items(self) -> list[tuple[str, Any]]:
-        """Return a consistent, sorted list of the items.
-
-        Reading key by key could miss a key or see half of a write.
-        """
+        """Return a consistent, sorted list of the items. Reading key by key could miss a key or see half of a write."""
         self._entries()
         prefix_length = len(self._prefix)
         return [(entry.key[prefix_length:], self._decode(entry)) for entry in self._cache.snapshot()]
@@ -384,7 +380,7 @@ class _Values(ValuesView[Any]):
 
 
 class MappingCache(ChangeStream):
-    """The cached keys under a prefix. The mapping's own writes are added before the watch reports them."""
+    """The cached keys under a prefix. It ``is_ready`` once the watch has sent its first snapshot."""
 
     def __init__(self, context: ClientContext, prefix: str) -> None:
         super().__init__(context, prefix, None, context.timeout)
@@ -538,7 +534,7 @@ class MappingCache(ChangeStream):
 
     def on_reset(self) -> None:
         with self._lock:
-            self._index = _MAX_INDEX
+            self._index = _MAX_INDEX  # Makes ``_load_snapshot`` discard this mapping's own writes.
 
     def on_end(self, error: RaftError | None) -> None:
         self._error = self._error or error

@@ -79,7 +79,7 @@ class ChangeStream(EventStream):
         )
         self._target = f"/v1/watch?prefix={quote(prefix, safe='')}"
         self._last_event_id = after
-        self._pieces: list[dict[str, Any]] = []
+        self._pieces: list[dict[str, Any]] = []  # A large batch arrives as several events.
 
     @abstractmethod
     def on_changes(self, changes: Changes) -> None:
@@ -93,7 +93,6 @@ class ChangeStream(EventStream):
         """Handle the end of the stream."""
 
     def close(self) -> None:
-        """Stop the stream and call ``on_end``."""
         self.stop()
         if not self._runtime.is_forked():  # In a forked child, an inherited lock may never be released.
             self.on_end(None)
@@ -103,7 +102,7 @@ class ChangeStream(EventStream):
         return self._target, {} if self._last_event_id is None else {"last-event-id": self._last_event_id}
 
     def on_event(self, id: str, data: dict[str, Any]) -> None:
-        if not data:  # The next member sends a full snapshot.
+        if not data:  # The server has reset the cursor, so the next connection starts with a snapshot.
             self._last_event_id = None
             return
         self._pieces.append(data)
@@ -129,6 +128,7 @@ class WatchStream(ChangeStream):
         self._lock = context.runtime.lock()
         self._new_future = context.new_future
         self._pending = PendingChanges()
+        # The cursors after the batches in ``_pending`` and in ``_next``. ``cursor`` advances only on delivery.
         self._pending_cursor = self._next_cursor = after
         self._next: ClientFuture[Changes | None] | None = None
         self._is_ended = False
@@ -195,7 +195,6 @@ class PendingChanges:
         self._is_full = False
 
     def add(self, changes: Changes) -> None:
-        """Append ``changes`` to the pending batches."""
         if changes.is_full:
             self._puts, self._deletes, self._is_full = {}, {}, True
         self._index = changes.index
@@ -217,11 +216,7 @@ class PendingChanges:
 
 
 def checked_cursor(after: Any) -> str | None:
-    """Validate a watch cursor and return it.
-
-    Raises:
-        ConfigError: ``after`` is neither a cursor nor None.
-    """
+    """Return ``after``, or raise ``ConfigError`` if it is neither a cursor nor None."""
     if after is None or (
         isinstance(after, str) and after.isascii() and after.isdecimal() and len(after) < 20
     ):
