@@ -1,7 +1,4 @@
-"""The core's handle to an on-disk state machine, and the position that is committed with its state.
-
-See docs/design/on-disk-state.md.
-"""
+"""The core's handle to an ``OnDiskFSM``, and the log position stored with it. See docs/design/on-disk-state.md."""
 
 import os
 import struct
@@ -48,9 +45,8 @@ class DiskFsm:
 
     Attributes:
         directory: The directory of the state.
-        exclusive: The lock that keeps ``sync``, ``close`` and a staged restore apart.
-        on_installed: Called on the FSM thread once a restored snapshot is durable in the state. Must not
-            block.
+        exclusive: The lock that keeps ``sync``, ``close`` and a restore apart.
+        on_installed: Called on the FSM thread once a restored snapshot is durable in the state. Must not block.
     """
 
     def __init__(self, runtime: Runtime, state: DiskState, directory: str) -> None:
@@ -59,9 +55,9 @@ class DiskFsm:
         self.on_installed: Callable[[SnapshotMeta], None] = lambda meta: None
         self._state = state
         self._is_open = False
-        self._is_staged = False
+        self._is_staged = False  # Whether a restore has begun, and is neither committed nor discarded.
         self._restore_failure: Exception | None = None
-        self._inode = 0
+        self._inode = 0  # Of the directory, to detect that it was deleted or replaced.
         self._failure: FSMFailedError | None = None
 
     def watch_installs(self, on_installed: Callable[[SnapshotMeta], None]) -> None:
@@ -84,7 +80,7 @@ class DiskFsm:
                 "OnDiskFSM.open must return the metadata of the last commit as a mapping, got "
                 f"{type(metadata).__name__}"
             )
-        if VERSION_KEY in metadata:  # A class with the argument ``version`` would have removed this key.
+        if VERSION_KEY in metadata:  # The state has a class version, but this class has none.
             raise code_mismatch(f"the state in {self.directory}", lacks_argument())
         record = metadata.get(POSITION_KEY)
         if record is None:
@@ -134,7 +130,7 @@ class DiskFsm:
 
     def _sync(self) -> None:
         self._state.sync()
-        # Deleted files can still be synced, but the log must not be compacted on the strength of them.
+        # A sync of deleted files succeeds, and the server would then compact a log that it still needs.
         if os.stat(self.directory).st_ino != self._inode:
             raise FileNotFoundError(f"{self.directory} was replaced while the server was running")
 
@@ -178,8 +174,7 @@ class DiskFsm:
 def read_to_end(source: BinaryIO) -> bool:
     """Read what ``FSM.restore`` left of ``source``, whose checksum is verified at its end.
 
-    Returns:
-        False if the state machine has closed the stream, so that it may be unverified.
+    Return False if the state machine has closed the stream, so that it may be unverified.
     """
     if source.closed:
         return False

@@ -51,7 +51,7 @@ class Notifier:
     def resolve_now(self, future: RaftFuture[Any], value: Any = None) -> None:
         """Resolve ``future`` on this thread, but leave its callbacks to the notify thread."""
         if future.try_finish_quietly(value, None) and future.has_callbacks:
-            late: RaftFuture[None] = RaftFuture(self._runtime)
+            late: RaftFuture[None] = RaftFuture(self._runtime)  # It only carries the callbacks.
             late.add_done_callback(lambda _: future.run_callbacks())
             self.resolve(late)
 
@@ -66,12 +66,10 @@ class Notifier:
         self._inbox.put(_Failed([future], lambda: error))
 
     def observe(self, observation: Observation) -> None:
-        """Deliver ``observation`` to all registered observers."""
         if self._observers:
             self._inbox.put(_Observed(observation))
 
     def register(self, observer: Observer) -> None:
-        """Start delivering observations to ``observer``."""
         with self._lock:
             observer.begin(self, self._runtime)
             if observer not in self._observers:
@@ -86,7 +84,6 @@ class Notifier:
             observer.end(self)
 
     def deregister_all(self) -> None:
-        """Deregister all observers at shutdown."""
         for observer in self._observers:
             self.deregister(observer)
 

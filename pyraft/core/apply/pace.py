@@ -1,4 +1,4 @@
-"""The measured speed of the state machine."""
+"""The measured speed of the state machine, from which backpressure estimates how long the unapplied entries take."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -8,7 +8,9 @@ _AVERAGED_ENTRIES, _AVERAGED_SECONDS = 64, 2.0
 _SLOW_SECONDS = 0.1
 """A batch is slow if it takes longer than this. A faster batch moves the average too little to cause backpressure."""
 _OUTLIER_FACTOR = 10
-"""A slow batch is an outlier if none preceded it within ten times its duration, and the next is ten times faster."""
+"""A slow batch is an *outlier* if no slow batch came within ten times its duration before it, and the next batch is
+ten times faster.
+"""
 
 
 class _Outlier(NamedTuple):
@@ -22,17 +24,16 @@ class _Outlier(NamedTuple):
 class Pace:
     """The time that entries have recently taken. The FSM thread records it, and any thread may read it.
 
-    A slow batch counts at once, because it may begin an overload. It is forgotten if it proves to be an outlier.
-    Otherwise backpressure would let only a few commands through, and so few would correct the average only slowly.
+    A slow batch counts at once, because it may begin an overload. If it proves to be an outlier, the earlier average is
+    restored. Waiting for the average to recover would take long, because backpressure lets few commands through.
 
     Attributes:
-        entries: The number of entries measured.
         entry_seconds: A moving average of the time per entry.
         batch_seconds: An upper bound on the part of a batch's time that does not depend on its size.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self.entries = 0
+        self.entries = 0  # The number of entries measured.
         self.entry_seconds = self.batch_seconds = 0.0
         self._clock = clock
         self._slow_at: float | None = None
@@ -51,7 +52,8 @@ class Pace:
             if count >= outlier.entries and _OUTLIER_FACTOR * seconds < outlier.seconds:
                 self.entry_seconds = outlier.average_before
         expected, span = count * self.entry_seconds, self.entries + count
-        # This runs before a caller is woken, and comparisons are cheaper than min() and max().
+        # The batch's weight in the average is its share of the averaged entries or seconds, whichever is greater. This
+        # runs before a caller is woken, so it uses comparisons, which are cheaper than min() and max().
         by_count = count / (span if span < _AVERAGED_ENTRIES else _AVERAGED_ENTRIES)
         by_time = (seconds if seconds > expected else expected) / _AVERAGED_SECONDS
         weight = by_count if by_count > by_time else by_time

@@ -1,1 +1,1 @@
-"""What the FSM thread records of its outcomes, and its refusal if the state is wrong."""
+"""The checks that a restart reproduces the earlier outcomes and state, and the refusal to serve a wrong state."""

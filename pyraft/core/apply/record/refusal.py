@@ -1,6 +1,7 @@
 """Whether a server refuses reads and commands because its state is known to be wrong.
 
-Such a server still votes, and stores and applies the log. See docs/design/divergence.md.
+The cause is either a verdict from a comparison with the other members, or a replay that contradicts this server's
+original run. The server still votes, and stores and applies the log. See docs/design/divergence.md.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +26,8 @@ SNAPSHOT_CAVEAT = (
 class Refusal:
     """The two causes of a refusal. Any thread may read them.
 
-    No lock is needed, because each attribute has one writer. A restore ends a verdict by recording only its own index.
+    No lock is needed, because each attribute has one writer. A restore therefore does not clear ``latest_verdict``. It
+    sets ``_replaced_at``, and a verdict about an earlier index no longer counts.
 
     Attributes:
         latest_verdict: The latest verdict, even if a snapshot has ended it. Written by the verification.
@@ -53,7 +55,7 @@ class Refusal:
 
     @property
     def has_lost_tie(self) -> bool:
-        """Whether there is a verdict, but no majority behind it."""
+        """Whether the verdict says only that no majority agreed, and that another member's state was chosen."""
         return (verdict := self.verdict) is not None and verdict.is_tie
 
     def describe(self) -> str:

@@ -4,6 +4,9 @@ A release may reword the results of such a class, and its snapshots may be slow,
 server sometimes takes a sample: it notes where the state holds a number that the latest command has returned. A replay
 with edited source files counts as changed if that command now stores another number there, and returns that number.
 
+For example, a command returns ``{"total": 12}``, and the state then has 12 at ``orders["a"].total``. That path is the
+*place*. ``ReplayCheck`` calls ``take`` in the original run, and ``prepare`` and ``is_contradicted`` in a replay.
+
 The search uses only the methods of built-in types, so no code of the application runs. See docs/design/divergence.md.
 """
 
@@ -30,10 +33,10 @@ _MAX_VALUES, _MAX_ITEMS, _MAX_TEXT = 256, 16, 256
 """Limits on the values that one search reads, the items that it takes from a container's end, and a text's length."""
 _MAX_SOURCES, _MAX_COMPARED = 32, 64
 _BURST, _PAUSE_ENTRIES, _PAUSE_NS = 16, 1024, 10**9
-"""The number of results that are searched right after a start, and the pause between two later searches."""
+"""The first results after a start are all searched. Later searches are this many entries and nanoseconds apart."""
 _WORD = re.compile(r"-?\w(?:[\w.@-]*\w)?")
 _NUMBER = re.compile(r"(?!.*\d{9})(?=.*\d)[\w.-]{1,16}")
-"""An amount, or a short ID such as ``ord-7`` or ``10.0.0.5``. Times, durations and UUIDs are longer."""
+"""What counts as a *number*: an amount, or a short ID such as ``ord-7`` or ``10.0.0.5``. Times and UUIDs are longer."""
 _IMPORT = re.compile(r"^(?:lazy )?(?:from|import) (\.*)([\w.]*)", re.MULTILINE)
 
 
@@ -61,7 +64,7 @@ class Samples:
         if self._taken >= _BURST:
             self._due_index, self._due_at = log.index + _PAUSE_ENTRIES, log.appended_at + _PAUSE_NS
         returned = self._returned(result)
-        # An attribute that is the result itself may only repeat it for a status page, so other places come first.
+        # The first search skips attributes that hold the result object itself, which may only serve a status page.
         for skipped in (result, None) if returned else ():
             stored = self._stored(log, skipped) or {}
             if found := [(place, _checksum(each)) for place, each in stored.items() if each in returned]:
@@ -69,7 +72,7 @@ class Samples:
         return {}
 
     def expect(self, index: int, sample: Sample) -> None:
-        """Compare ``sample`` in this replay if a source file has changed since, unless later samples displace it."""
+        """Add a recorded sample to ``wanted`` if a source file has changed since. Only the latest samples stay."""
         if any(sample.get(module, own) != own for module, own in self._sources.items()):
             self.wanted[index] = sample
             if len(self.wanted) > _MAX_COMPARED:
@@ -195,7 +198,6 @@ def _scope_of(name: str) -> dict[str, Any]:
 
 
 def _source_of(name: str) -> bytes:
-    """Return the source of a loaded module, or nothing if it has no readable source file."""
     with suppress(OSError):
         if (path := Path(_scope_of(name).get("__file__") or "")).suffix == ".py":
             return path.read_bytes()
