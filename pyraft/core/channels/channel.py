@@ -1,5 +1,6 @@
 """Channels: named kinds of request, each with its own handler, that members send each other outside the log.
 
+A channel, such as "verify", uses the same message as ``Raft.ask``, with its name in front of the receiver's ID.
 hashicorp/raft and the versions of pyraft that lack a channel reject its requests without any effect.
 """
 

@@ -1,5 +1,7 @@
 """Application RPCs: opaque requests and responses exchanged between members over the Raft transport.
 
+One ``AppRpc`` serves ``Raft.ask``, and one more serves each of pyraft's own channels (channel.py).
+
 The main thread is not involved. Each request in flight occupies one thread, created on demand, on both the
 sender and the receiver. The number of requests is limited and there is no queue: a request over the limit is
 rejected immediately and never reaches the handler.
@@ -122,7 +124,7 @@ class AppRpc:
                     "request"
                 )
             elif self._channel and repr(self._channel)[1:-1] in response.refusal:
-                # A member without this channel quotes the receiver's ID, which starts with the channel's name.
+                # A member without this channel rejects the receiver's ID as wrong, and quotes it with the prefix.
                 error = UnsupportedProtocolError("its release lacks this request")
             elif self._channel and response.refusal == _NO_LISTENER:
                 error = NoListenerError(f"{peer.id} is running, but not as a Server or an App")
@@ -156,7 +158,7 @@ class AppRpc:
         to = request.to.removeprefix(self._channel)
         if to not in ("", node.id):
             self._reject(rpc, f"the server at {node.header.addr} is {node.id}, not {to!r:.200}")
-        elif not request.data:
+        elif not request.data:  # An empty request is a probe, which never reaches the handler.
             rpc.respond(AskResponse(node.header))
         elif len(request.data) > MAX_APP_RPC_BYTES:
             self._reject(

@@ -1,7 +1,10 @@
-"""Which members' digests can be compared while they run different releases. See docs/design/releases.md.
+"""Choose the members whose digests a verification can compare, although they run different releases.
 
-A *schema* names the layout of a state, and only digests with the same schema are directly comparable. The response of
-a ``Replicated`` class also has a digest of each attribute under "attributes", along with these flags as keys:
+Each member's response has a "digest" and a "schema", which names the layout of its state. Only digests with the same
+schema are directly comparable. With ``Sessions``, "without_results" omits the stored results, and "without_sessions" is
+the digest of the wrapped state machine alone. See docs/design/releases.md.
+
+The response of a ``Replicated`` class also has a digest of each attribute under "attributes", and these flags as keys:
 
 - "=" shows that the member lists its attributes, each as "=NAME".
 - "+NAME" marks an attribute that the member's release has added, and that a log entry has changed.
@@ -31,7 +34,8 @@ def comparable_digests(responses: dict[str, Message]) -> dict[str, str]:
             if all(_contradict(response, other) for other in group.values())
         }
     digests = {id: str(response["digest"]) for id, response in group.items()}
-    # Even an unused ``Sessions`` changes the digest, so use the inner digest if another member has reported it.
+    # Members with and without ``Sessions`` run side by side while a cluster moves to ``Server``. Even an unused
+    # ``Sessions`` changes the digest, so use "without_sessions" if it equals another member's digest.
     unwrapped = {
         digests[id]: response["without_sessions"]
         for id, response in group.items()

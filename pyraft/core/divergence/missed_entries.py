@@ -1,7 +1,8 @@
-"""Verify the state of a server that has applied commands whose outcomes it could not compare.
+"""Request a verification if this server cannot compare the outcomes of some commands with another member.
 
-A member has no outcomes for the entries in the state that it started from. It may have applied them with another
-release of the application, so a server that applies them later can only compare the resulting states.
+Suppose that member A starts from a snapshot, so that it has no outcomes for the entries in it. Server B applies those
+entries later, perhaps with a newer release of the application. B can then compare only the resulting states. It repeats
+the verification until both have taken part in one.
 """
 
 from math import inf
@@ -18,7 +19,7 @@ _BACKOFF = 4
 
 
 class MissedEntries:
-    """A periodic check that verifies the state against each member in ``OutcomeCheck.uncompared``."""
+    """A check that the progress thread calls periodically. ``OutcomeCheck.uncompared`` names the other members."""
 
     def __init__(self, node: NodeContext, verifier: Verifier) -> None:
         self._node = node
@@ -49,7 +50,7 @@ class MissedEntries:
             )
             self._term = node.state.hard_state.term
             self._running = self._verifier.verify(_MIN_TIMEOUT + self._pause)
-            self._running.add_done_callback(lambda done: done.exception())
+            self._running.add_done_callback(lambda done: done.exception())  # Mark an error as retrieved.
 
     def _finish(self, run: RaftFuture[Verification]) -> None:
         if run.exception() is None and self._node.id in run.result().digests:

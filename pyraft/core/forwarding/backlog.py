@@ -1,8 +1,10 @@
-"""Backpressure on forwarded commands and the gateway, which holds commands back while the state machine is behind.
+"""Backpressure: keep commands out of the log while this server's state machine is behind.
 
 The *backlog* is the entries that this server has yet to apply. It must stay short, because an entry cannot be
-withdrawn. Under lasting overload, each entry would be applied after its caller has timed out, and
-linearizable reads would wait just as long. A command that waits outside the log can still fail as not applied.
+withdrawn. Under lasting overload, each entry would be applied after its caller has timed out, and linearizable reads
+would wait just as long. A command that waits outside the log can still fail as not applied.
+
+The gateway asks ``is_full``. ``CommandForwarder`` asks ``room`` how many commands to send, and ``choose`` which.
 """
 
 from collections.abc import Sequence
@@ -14,7 +16,7 @@ from ..rules.gap import FIXED_GAP
 
 _MAX_BACKLOG_SECONDS = 0.5
 _MIN_BACKLOG_BATCHES = 6
-"""The backlog may always hold this many batches, so that batches can grow: a larger batch may be as quick to apply."""
+"""The limit allows for at least this many batches, so that they can grow. A larger batch may take no longer."""
 _UNMEASURED_ENTRIES = 32
 """The backlog that is allowed before anything is known about the state machine's speed."""
 _SAFETY_FACTOR = 1.2
@@ -49,7 +51,11 @@ class Backpressure:
         return seconds >= _MAX_BACKLOG_SECONDS and self._node.leadership is not None
 
     def room(self, backlog: int, sent: list[int]) -> int:
-        """Return how many commands this server may forward, given the sizes of its unapplied batches."""
+        """Return how many commands this server may forward now. ``sent`` has the sizes of its unapplied batches.
+
+        ``limit`` is the number of entries that the state machine can apply in the allowed time. While the backlog is
+        below it, the server may send half that number. Otherwise the server may only use up its ``share``.
+        """
         pace, fsm, seconds = self._pace, self._node.fsm, _MAX_BACKLOG_SECONDS
         # Other members can keep the backlog high forever, so each member may always have a share of it. The shares add
         # up to less than the whole backlog, so they cannot keep it high by themselves.
@@ -76,7 +82,7 @@ class Backpressure:
             is_new = waited < min(remaining, _GRACE_SECONDS)
             if remaining >= self.seconds_needed(ahead, behind, waited) or (is_new and not ahead):
                 chosen.add(command.number)
-            elif is_new:
+            elif is_new:  # It may yet fit, and choosing a later command would drop it.
                 break
             if len(chosen) == room:
                 break

@@ -1,7 +1,8 @@
 """Execute a member's request once, although a proxy that loses the response may deliver the request again.
 
-The sender sees only the response to the last copy. That response must not say "not applied" if an earlier copy
-was applied, so the record of requests outlasts the receiver's leadership. It does not survive a restart.
+The requests are those with which members forward commands to the leader. The sender sees only the response to the last
+copy. That response must not say "not applied" if an earlier copy was applied, so the record of requests outlasts the
+receiver's leadership. It does not survive a restart.
 """
 
 from collections.abc import Callable, Hashable
@@ -20,7 +21,7 @@ _MAX_RESPONSE_BYTES = 64 * 1024
 @dataclass(slots=True)
 class _Request:
     number: int
-    response: RaftFuture[bytes] | None  # None if it was not kept.
+    response: RaftFuture[bytes] | None  # None after an error, or if it is too large to keep.
 
 
 class DuplicateFilter:

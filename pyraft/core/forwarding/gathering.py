@@ -1,10 +1,9 @@
-"""The estimate of how long a forwarded request should collect commands. Safety does not depend on it.
+"""How long ``CommandForwarder`` collects commands for its next request. Safety does not depend on it.
 
-The leader responds when it begins a write, so the next request would wait for that whole write and shut out the
-commands that arrive meanwhile. On the leader itself, those commands join the waiting request. A follower instead
-delays its request until about the end of the write.
-
-Forwarder thread only.
+The leader responds to a request when it begins to write the commands to its log. A request that followed at once would
+wait for that whole write, and would lack the commands that are submitted meanwhile. A follower therefore delays its
+next request until about the end of the write. The leader's request to itself instead stays open for more commands. A
+member estimates the leader's write from its own latest write. Forwarder thread only.
 """
 
 from collections.abc import Sized
@@ -12,7 +11,7 @@ from collections.abc import Sized
 from ..context import NodeContext
 
 _MAX_BATCH_DELAY = 0.01  # seconds
-_FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
+_FEW_CALLERS = 10  # If fewer commands arrive within that delay, the callers are not getting the GIL.
 _MAX_GATHER_WRITES, _MAX_GATHER_SECONDS = 4, 0.25
 """How long a request may collect commands. If a write hangs, later commands stay out and can fail as not applied."""
 _GATHER_SHARE = 0.75
@@ -20,11 +19,7 @@ _GATHER_SHARE = 0.75
 
 
 class GatherEstimate:
-    """The timing of this server's requests relative to the leader's writes.
-
-    Attributes:
-        delay_s: The pause between the latest response and the next request. Read-only.
-    """
+    """The timing of this server's requests. ``delay_s`` is the pause between a response and the next request."""
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
@@ -33,10 +28,10 @@ class GatherEstimate:
         self.delay_s = 0.0
 
     def wait_for_callers(self, arrived: Sized, deadline: float) -> None:
-        """Wait for the callers that are about to submit, like the leader's ``BatchDelay``.
+        """Wait briefly for callers that are about to submit commands, so that they share the request.
 
-        Args:
-            deadline: When the first pending command expires. The wait for an event loop ends by then.
+        These are the handlers in an event loop's current iteration (a *burst*), or else the threads that are still
+        being woken with their previous results. The wait for an event loop ends by ``deadline``.
         """
         runtime, proposals = self._node.runtime, self._node.proposals
         all_woken = runtime.signal()
@@ -54,7 +49,7 @@ class GatherEstimate:
             and not all_woken.wait(_MAX_BATCH_DELAY)
             and len(arrived) < _FEW_CALLERS
         ):
-            runtime.hurry_callers()  # Another thread is keeping the GIL from them.
+            runtime.hurry_callers()
 
     def is_still_open(self, sent_at: float) -> bool:
         """Return whether more commands may join the request that this server sent to itself at ``sent_at``."""
@@ -71,10 +66,11 @@ class GatherEstimate:
         if 2 * count >= config.max_append_entries or 2 * size >= config.max_append_bytes:
             seconds = 0.0  # Little more would fit, so a delay could only cost throughput.
         elif self._uninterrupted > 1 and round_trip_s < write_s:
-            # No other member is writing, so there is no batch to miss. Wait for the results and for their callers.
+            # No other member's commands share the leader's writes, so wait until this request's results arrive.
             seconds = _MAX_GATHER_WRITES * write_s
         else:
-            # Arrive before the leader's next batch. Count at most one write, or one missed batch would cause another.
+            # Arrive just before the leader's next write. ``waited`` estimates the time between two writes. It is
+            # capped, or a request that has missed a write would make the next request miss one too.
             waited = self.delay_s + now - sent_at - round_trip_s
             seconds = _GATHER_SHARE * min(waited, write_s)
         self.delay_s = min(seconds, _MAX_GATHER_SECONDS)

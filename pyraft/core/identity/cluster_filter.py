@@ -1,9 +1,7 @@
-"""The rejection of requests that name another cluster, or that have returned to their sender.
+"""Reject a request that has another cluster's ID, or that this server has sent to itself through a wrong address.
 
-It runs on transport threads, before any other handling.
-
-The sending side is ``ask_peer`` in transport/base.py. A request that names no cluster, or a copy of this one,
-is left to ``ForeignLogFilter``.
+``Node.receive`` calls the filter on a transport thread, before any other handling. The sending side is ``ask_peer`` in
+transport/base.py. ``ForeignLogFilter`` later checks requests that have no ID, or come from a copy of this cluster.
 """
 
 from typing import Any
@@ -51,9 +49,9 @@ class ClusterFilter:
         self._node = node
         self._lock = node.runtime.lock()
         self._reported: set[RpcHeader] = set()
-        # A peer's address may lead back to this server, which would take itself for a rival and give way. These
-        # responses grant nothing, and their header shows the sender whom it has reached. Other requests are
-        # harmless, and the duplicate ID check relies on receiving its own.
+        # A peer's address may lead back to this server, which would then treat its own request as a rival's. These
+        # responses grant nothing, and their header shows the sender whom it has reached. Other requests are harmless,
+        # and the check for a duplicate ID relies on receiving its own request.
         self._own_rejections: dict[type, AnyResponse] = {
             AppendEntriesRequest: AppendEntriesResponse(node.header, 0),
             InstallSnapshotRequest: InstallSnapshotResponse(node.header, 0),
@@ -68,24 +66,24 @@ class ClusterFilter:
             # With this server's ID but another address, the sender is a different server.
             is_own = request.header.id == state.server_id and request.header.addr == self._node.header.addr
             return self._own_rejections.get(type(request)) if is_own else None
-        # A server that works with other members has the right directory, so the sender has the wrong address.
-        has_company = state.leader is not None and len(state.configuration.servers) > 1
-        self._report(request.header, has_company)
-        # A server without a leader or peers sends its address, from which describe_foreign() infers a wrong directory.
-        header = RpcHeader() if has_company else self._node.header
+        # If this server works with other members, its directory is right, and the sender has the wrong address.
+        is_in_working_cluster = state.leader is not None and len(state.configuration.servers) > 1
+        self._report(request.header, is_in_working_cluster)
+        # A server without a leader or peers adds its address, so that the sender suspects this server's directory.
+        header = RpcHeader() if is_in_working_cluster else self._node.header
         if isinstance(request, AppendEntriesRequest):
             return AppendEntriesResponse(header, request.term, foreign=True)
         if isinstance(request, InstallSnapshotRequest):
             return InstallSnapshotResponse(header, request.term, foreign=True)
         return _REJECTIONS[type(request)]
 
-    def _report(self, sender: RpcHeader, has_company: bool) -> None:
+    def _report(self, sender: RpcHeader, is_in_working_cluster: bool) -> None:
         node = self._node
         text = (
             f"{sender.id!r} at {sender.addr!r} belongs to another cluster, but sends requests to this server, "
             f"{node.id!r}. They have no effect. The status of that cluster's leader names the likely cause"
         )
-        if not has_company:
+        if not is_in_working_cluster:
             node.problems.record_other_cluster(text)
         with self._lock:
             if sender in self._reported:

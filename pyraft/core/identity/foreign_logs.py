@@ -4,7 +4,8 @@ Unrelated clusters have entries with the same index and term, so Raft's consiste
 server that has another cluster's data, and the state machines would silently diverge. Such requests are
 rejected here before any role sees them, so they cannot change the log, the term or the vote.
 
-The check compares log checksums, which a request carries in its ``lineage`` field.
+A request's ``lineage`` has the checksums of a few prefixes of the sender's log. If both logs have the entry that ends a
+prefix, with the same term, the checksums must be equal (§5.3). ``NodeContext.next_event`` runs the check.
 """
 
 from ...configuration import Server
@@ -39,15 +40,12 @@ FOREIGN_LOG_ADVICE = (
     "Stop the server that has the wrong data, move its data directory away, and restart it with an empty "
     f"one; it will catch up from the other members. {EMPTY_START}"
 )
-"""The advice appended to messages about a foreign log."""
 
 
 def describe_foreign(peer: Server, leader: str, advertised: str) -> str:
     """Return the leader's message about a peer that rejected its log as foreign, with advice.
 
-    Args:
-        advertised: The responder's own address. Only a server that claims the peer's address is likely to be
-            the right server with the wrong directory.
+    ``advertised`` is the responder's own address. If it is the peer's address, the directory is probably wrong.
     """
     if advertised != peer.address:
         return describe_other_cluster(peer)
@@ -138,7 +136,7 @@ class ForeignLogFilter:
             return None
         if not is_contiguous(request.prev_log_entry, request.prev_log_term, entries, request.term):
             return None  # The request was corrupted in transit, which proves nothing about the sender's log.
-        value = _value_before(entries[0], decode_checksums(request.lineage), log.checksum.since)
+        value = _checksum_before(entries[0], decode_checksums(request.lineage), log.checksum.since)
         count = count_already_stored(entries, log.last.index, log.term_at, log.snapshot.index)
         if value is None or not count:
             return None
@@ -234,8 +232,11 @@ def _describe_prefix(prefix: PrefixChecksum) -> str:
     )
 
 
-def _value_before(entry: Log, checksums: LogChecksums | None, since: int) -> int | None:
-    """Return the leader's checksum just before ``entry``, or None if it is missing or not comparable."""
+def _checksum_before(entry: Log, checksums: LogChecksums | None, since: int) -> int | None:
+    """Return the leader's checksum just before ``entry``, or None if it is missing or not comparable.
+
+    Two checksums are comparable only if both start after the same index, ``since``.
+    """
     if checksums is None or checksums.since != since:
         return None
     if entry.index == since + 1:
