@@ -68,8 +68,8 @@ class InflightList:
     def on_written(self, index: int) -> None:
         """Count the leader's own log as durable up to ``index``."""
         self.written = index
-        # The main thread handles no acknowledgment during the write, so no peer counts for these entries yet.
-        # A new configuration, however, may have a quorum for earlier entries.
+        # The main thread handles no acknowledgment during the write, so no peer counts for these entries yet. A commit
+        # is possible only without other voters, or if a new configuration has a quorum for earlier entries.
         if not self._other_voters or self._node.state.configurations.latest is not self._counted:
             self.advance()
 
@@ -112,7 +112,6 @@ class InflightList:
         self.first_of_term = index + 1
 
     def drain(self) -> list[RaftFuture[Any]]:
-        """Remove all in-flight entries and return their futures."""
         futures = [future for batch in self.in_flight for future in batch.futures if future is not None]
         self.in_flight.clear()
         return futures
@@ -120,7 +119,7 @@ class InflightList:
     def _send_to_fsm(self, before: int, commit: int) -> None:
         """Pass the committed prefix of the in-flight list to the FSM thread."""
         node = self._node
-        if before + 1 < self.first_of_term:
+        if before + 1 < self.first_of_term:  # The FSM thread reads entries of earlier terms from the log.
             node.fsm.committed_up_to(min(commit, self.first_of_term - 1))
         logs: list[Log] = []
         futures: list[RaftFuture[Any] | None] = []

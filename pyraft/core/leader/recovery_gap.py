@@ -1,7 +1,11 @@
-"""The gap after a recovery: the leader restores its own state at a higher index, which also ends the old sessions.
+"""The gap after a recovery: the leader skips many log indexes before it accepts commands.
 
-Main thread only; the snapshot thread copies the state. Commands and membership changes wait meanwhile. A failure is
-reported and retried instead of stopping the server, because this may be the last copy of the state.
+Fencing tokens and revisions are log indexes, and the lost entries have already used the indexes after the recovered
+log. The leader therefore copies its own state into a snapshot at a much higher index, and restores that like a backup
+(user_restore.py), which also ends the old client sessions. Commands and membership changes wait meanwhile.
+
+Main thread only; the snapshot thread copies the state. A failure is reported and retried instead of stopping the
+server, because this may be the last copy of the state.
 """
 
 from math import inf
@@ -12,7 +16,7 @@ from ..snapshot.user_restore import GapRequest
 from ..state.leadership import Leadership
 from .user_restore import RestoreHost
 
-_TOPIC = "recovery"
+_TOPIC = "recovery"  # The key of this module's text among the server's problems.
 _POLL_SECONDS = 0.05
 _FIRST_RETRY_SECONDS = 0.25
 _MAX_RETRY_SECONDS = 2.0
@@ -53,14 +57,14 @@ class RecoveryGap:
             return
         node, attempt = self._node, self._attempt
         self.wake_at = now + _POLL_SECONDS
-        if attempt is not None and attempt.done():
+        if attempt is not None and attempt.done():  # After a success, ``on_restored`` has ended the polling.
             self._on_failure(attempt.exception(), now)
         elif (
             attempt is None
             and self._leader.is_settled()
             and node.fsm.applied.index >= node.state.log.last.index
         ):
-            # The restore deletes the log, from which the previous code could still rebuild the state.
+            # Never copy a state that may be wrong. The restore deletes the log that could still repair it.
             if node.fsm.replay.is_in_doubt or node.fsm.refusal.is_active:
                 node.problems.set_problem(_TOPIC, _IN_DOUBT)
                 return

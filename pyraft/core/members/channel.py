@@ -1,4 +1,8 @@
-"""The requests with which members coordinate membership changes and leader priorities."""
+"""The channel on which members coordinate membership changes and leader priorities, outside the log.
+
+Each request is a JSON object with a ``kind``: "step" (steps.py), "claim" or "hold" (priority.py), or "hello". A "hello"
+changes nothing. Its response shows that the server is up, its priority, and whether it has a foreign log.
+"""
 
 from collections.abc import Callable
 
@@ -8,11 +12,11 @@ from ...status import RaftState
 from ..channels.channel import Channel, Message
 from ..context import NodeContext
 
-_POLLS_PER_TIMEOUT = 50
+_POLLS_PER_TIMEOUT = 50  # How often ``wait_until`` checks its condition in one election timeout.
 
 
 class MembersChannel(Channel):
-    """One server's endpoint. All methods are thread-safe.
+    """One server's end of the channel. All methods are thread-safe.
 
     Attributes:
         handlers: The function that responds to each kind of request. It may block.

@@ -20,7 +20,7 @@ from .channel import MembersChannel
 
 _HOLD_DELAYS = 30
 """The multiple of ``leader_priority_delay`` for which a requested transfer overrides the priorities."""
-_MAX_DOUBLINGS = 6
+_MAX_DOUBLINGS = 6  # How often a follower doubles its delay, once after each transfer that did not last.
 _MAX_GAP_TIMEOUTS = 2
 """How long a claim lasts unless it is renewed, in multiples of election_timeout."""
 
@@ -28,7 +28,7 @@ _MAX_GAP_TIMEOUTS = 2
 class _Claim(NamedTuple):
     """The leader's record of a follower's latest claim."""
 
-    run: tuple[int, int]  # The leader's term and the follower's start time.
+    run: tuple[int, int]  # The leader's term and the follower's start time. A change restarts the delay.
     priority: int
     due_at: float
     renewed_at: float
@@ -42,7 +42,7 @@ class LeaderPriority:
         self._channel = channel
         channel.handlers.update(claim=self._on_claim, hold=self._on_hold)
         self._claims: dict[str, _Claim] = {}
-        self._is_in_use = node.config.leader_priority > 0
+        self._is_in_use = node.config.leader_priority > 0  # Whether any member is known to have a priority.
         self._hold = 0, -inf  # The term that a requested transfer started, and when the hold ends.
         self._stopping = node.runtime.signal() if self._is_in_use else None
 
@@ -53,7 +53,7 @@ class LeaderPriority:
     # -- Transfers that the application requests --
 
     def respect(self, transfer: RaftFuture[None], has_target: bool) -> None:
-        """Suspend the priorities for a while if ``transfer`` succeeds.
+        """Start a hold if the application's ``transfer`` succeeds, so that the priorities do not undo it at once.
 
         Without a target, the caller only wants this server not to lead, usually in order to restart it. Only
         this server then stops claiming the leadership, and the other servers may still claim it.
@@ -87,8 +87,10 @@ class LeaderPriority:
         """Send claims until the server stops."""
         node = self._node
         assert self._stopping is not None
+        # ``transfers`` counts the granted claims, for the backoff. ``following_at`` is when this server last was a
+        # follower. ``ignored_term`` is a term whose leader does not support claims.
         started_at, transfers, following_at, ignored_term = node.runtime.wall_time_ns(), 0, -inf, -1
-        committed = 0
+        committed = 0  # The commit index at the previous iteration.
         while not self._stopping.wait(node.config.heartbeat_timeout / 4):
             now, delay = node.runtime.now(), node.config.leader_priority_delay
             leader, term = node.state.leader, node.state.hard_state.term
@@ -98,7 +100,7 @@ class LeaderPriority:
                     transfers = 0
                 continue
             following_at = now
-            # A server that still applies the entries of the previous round would make commands wait.
+            # A server whose state machine lags, or that has recently given way, would be a bad leader.
             is_slow = node.fsm.applied.index < committed or node.has_failed_to_serve(node.id)
             committed, is_eligible = node.state.commit_index, node.state.is_voter and not is_slow
             if leader is None or not is_eligible or term == ignored_term or self._is_held():

@@ -1,6 +1,8 @@
 """The caller's side of ``Raft.change_members``: request one step after another from whichever server leads.
 
-Each call runs on a ``members-<n>`` thread.
+The caller names the future voters (``target``). For each request, the leader makes a plan of single changes, takes at
+most one of them, and reports what remains (steps.py). Each call runs on a ``members-<n>`` thread, and retries across
+changes of the leader.
 """
 
 import re
@@ -52,7 +54,7 @@ class Reconfigurations:
         self._node = node
         self._channel = channel
         channel.handlers["step"] = StepRunner(node, channel).handle
-        # The limit is enforced before a job is submitted, because a queued job would miss its deadline.
+        # The executor is unbounded, because a queued job would miss its deadline. ``start`` enforces the limit.
         self._threads = DaemonExecutor(
             node.runtime, f"pyraft-{node.id}-members", 1 << 30, spawn=node.runtime.spawn_for_program
         )
@@ -126,10 +128,10 @@ class _Reconfiguration:
         self._request: Message = {"kind": "step", "target": target, "dry_run": dry_run, "min_tolerance": None}
         self._deadline = node.runtime.now() + timeout
         self._steps = _Steps()
-        self._remaining: list[str] = []
-        self._may_have_changed = False
+        self._remaining: list[str] = []  # The steps that are left, according to the latest response.
+        self._may_have_changed = False  # Whether any request so far may have changed the cluster.
         self._hint: Server | None = None  # The leader according to the latest response.
-        self._turns = count()
+        self._turns = count()  # Rotates through the members while no leader is known.
 
     def run(self) -> list[MembershipStep]:
         """Request steps until none is left, and return them.
@@ -151,7 +153,7 @@ class _Reconfiguration:
                     failure = error
                 grace_period = _GIVE_UP_TIMEOUTS * node.config.election_timeout
                 give_up_at = min(give_up_at, node.runtime.now() + grace_period)
-                self._channel.wait_until(lambda: False, node.config.election_timeout / 10)
+                self._channel.wait_until(lambda: False, node.config.election_timeout / 10)  # A pause.
             except UnsupportedProtocolError:
                 if self._is_complete_locally():
                     return self._steps
@@ -193,6 +195,7 @@ class _Reconfiguration:
         return explained
 
     def _record(self, response: Message) -> None:
+        # Pass on the first plan's limit on the failure tolerance, so that a failure meanwhile cannot lower it.
         self._request["min_tolerance"] = response["min_tolerance"]
         self._remaining = response["remaining"]
         self._steps.obstacles = response.get("obstacles", ())

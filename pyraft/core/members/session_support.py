@@ -1,4 +1,9 @@
-"""Ask a member whether its state machine has ``Sessions``. Even a member without a gateway answers this request."""
+"""Ask other members whether their state machines are wrapped in ``Sessions``, which deduplicates retried commands.
+
+If only some members had sessions, the others would apply a retried command twice. A member with sessions therefore
+calls ``is_lacking``, for example before the cluster's first session opens. A member without them calls
+``find_members_with_sessions`` before it applies a session's entry, and stops if there are any. Every member answers.
+"""
 
 from ..._fsm.sessions import contains_sessions
 from ...configuration import Server
@@ -10,7 +15,7 @@ from ..context import NodeContext
 from ..state.leadership import PeerReplication
 
 _TIMEOUT = 0.25
-"""Seconds to wait in addition to two round trips. Commands wait too, so this is half of a client's shortest timeout."""
+"""Seconds to wait beyond two round trips. Clients wait meanwhile, so this is half of a client's shortest timeout."""
 _PLAIN_TIMEOUT = 1.0
 """Replaces ``_TIMEOUT`` for a member whose heartbeat responses show a state machine without ``Sessions``."""
 
@@ -48,6 +53,7 @@ class SessionSupport:
             members.pop(node.id, None)
             calls = {id: self.channel.send(member, {}, seconds) for id, member in members.items()}
             answers = {id: self._wait_for_answer(call, seconds) for id, call in calls.items()}
+            # Without a report of sessions, wait for the leader's answer, or for all answers if there is no leader.
             deciding = answers.values() if leader is None else [answers.get(leader[0], False)]
             if any(answers.values()) or None not in deciding or node.state.last_contact is None:
                 return [id for id, has_sessions in answers.items() if has_sessions]
@@ -71,6 +77,7 @@ class SessionSupport:
             return False
 
     def _has_plain_scheme(self, member: Server) -> bool:
+        """Return whether the peer encodes outcomes as a state machine without ``Sessions`` does."""
         peer = self._peer(member)
         return peer is not None and peer.scheme in (EXCEPTIONS, VALUES)
 

@@ -1,7 +1,9 @@
 """The leader's side of ``Raft.change_members``: plan from the current state, and take the first step.
 
-The leader keeps nothing between two requests, so any later leader can continue. Each request runs on a thread
-of its own, and every wait is bounded.
+The caller (reconfiguration.py) sends the future voters, the ``target``, until no step remains. A step adds, moves,
+promotes or removes one server, or transfers leadership. A "catch_up" step changes nothing, and only waits for a server.
+The leader keeps nothing between two requests, so any later leader can continue. Each request runs on a thread of its
+own, and every wait is bounded.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -60,8 +62,8 @@ class StepRunner:
     def handle(self, request: Message) -> Message:
         """Take the next step toward the request's ``target``, or only plan if ``dry_run`` is set.
 
-        The response has one of these keys: ``steps`` (what was done or planned), ``error``, or ``leader`` if
-        this server does not lead.
+        The response has one of these keys: ``steps`` (what was done or planned), ``error``, or ``leader`` if this
+        server does not lead. With ``steps`` come the ``remaining`` steps, and perhaps what they are ``waiting`` for.
         """
         try:
             return self._advance(request)
@@ -82,7 +84,7 @@ class StepRunner:
         successors, unreachable = self._greet(target, current)
         available = self._await_available(leadership, current)
         unfit = {id: why for id in target if id in available and (why := why_unfit(node, id))}
-        successors.sort(key=lambda id: id in unfit)
+        successors.sort(key=lambda id: id in unfit)  # Fit servers first.
         successors = [id for id in successors if id not in unfit or not unfit[id].has_diverged]
         plan = plan_change(current, target, node.id, available, successors, request["min_tolerance"])
         if node.state.commit_index < configurations.latest_index or not leadership.is_readable:
@@ -91,6 +93,7 @@ class StepRunner:
         diverged = [id for id in unfit if unfit[id].has_diverged]
         down = [id for id in target if id not in available and current.is_voter(id)]
         for step in plan.steps:
+            # Waiting cures no divergence, so reject the whole plan if any step relies on a diverged server.
             if blocker := _find_blocker(step, target, diverged, down, available):
                 raise NotAppliedError(unfit[blocker].reason)
         if request["dry_run"]:
@@ -104,6 +107,7 @@ class StepRunner:
             )
         done: list[MembershipStep] = []
         for step in plan.steps:
+            # Pass over the catch-ups that are complete, and take the first real step unless it has to wait.
             if blocker := _find_blocker(step, target, list(unfit), down, available):
                 response["waiting"] = unfit[blocker].reason
                 break
@@ -119,10 +123,10 @@ class StepRunner:
         return {**response, "steps": [astuple(step) for step in done]}
 
     def _greet(self, target: Mapping[str, str], current: Configuration) -> tuple[list[str], dict[str, str]]:
-        """Contact the servers at new addresses and, if this leader must go, its possible successors.
+        """Send "hello" to the servers at new addresses and, if this leader is to be removed, to all future voters.
 
         Returns:
-            The successors, best first, and a message for each new address at which nothing responds, by ID.
+            The possible next leaders by falling priority, and an error by ID for each new address that is silent.
 
         Raises:
             ForeignLogError: If a server at a new address has the log of another cluster.
@@ -169,7 +173,7 @@ class StepRunner:
         current: Configuration,
         unreachable: Mapping[str, str],
     ) -> list[str]:
-        """Run the checks that ``steps`` would meet, and return a message for each server that must start first.
+        """For a dry run, check ``steps``, and return a message for each server that must be started first.
 
         Raises:
             ConfigError: If a step would be rejected for another reason.
@@ -264,7 +268,7 @@ def _find_blocker(
     down: Collection[str],
     available: Collection[str],
 ) -> str | None:
-    """Return one of the ``unfit`` future voters if ``step`` would make the cluster rely on it."""
+    """Return one of the ``unfit`` future voters if ``step`` concerns it, or would leave no quorum without it."""
     if step.action in ("catch_up", "transfer") and step.id in unfit:
         return step.id
     if step.action in ("transfer", "remove") and step.id in available and unfit:
