@@ -63,7 +63,7 @@ def _check_files(name: str, check: Callable[[], None]) -> None:
     except NodeFailedError as error:
         if is_io_error(error) or not isinstance(error, StorageError):
             raise
-        # The exit code of this error keeps a service manager from restarting the server on missing or outdated files.
+        # The files are missing or outdated. The exit code for this error tells a service manager not to restart.
         raise CorruptStoreError(str(error)) from error
     except Exception as error:
         raise StorageError(
@@ -78,7 +78,7 @@ class SnapshotMonitor:
         self, node: NodeServices, still_reaches: Callable[[int], bool], request_snapshot: Callable[[], None]
     ) -> None:
         self._node = node
-        self._still_reaches = still_reaches
+        self._still_reaches = still_reaches  # Whether the store has a snapshot at this index or later.
         self._request_snapshot = request_snapshot
         self._retry_at = 0.0
 
@@ -86,9 +86,9 @@ class SnapshotMonitor:
         """Request a new snapshot if no stored snapshot covers the compacted entries."""
         entries = self._node.state.log
         first = entries.first_index
-        needed = first - 1 if first else entries.snapshot.index
+        needed = first - 1 if first else entries.snapshot.index  # The last index that the log no longer has.
         now = self._node.runtime.now()
-        # An error does not show that the snapshot is lost.
+        # ``run_diagnostic`` returns None if the store raises an error, which does not show that the snapshot is lost.
         is_lost = needed and self._node.run_diagnostic(
             "ask the snapshot store for its snapshot", lambda: not self._still_reaches(needed)
         )

@@ -1,6 +1,8 @@
-"""Log why a server's timers are late. This runs on the progress thread, and changes no decision.
+"""Log why a server's timers are late, which can cause elections. Runs on the progress thread, and changes no decision.
 
-The thread takes *samples*: it sleeps briefly, and measures how late it wakes. A sample that is very late is a *pause*.
+The thread takes *samples*: it sleeps for ``Sample.timeout`` seconds, and measures how late it wakes. A very late sample
+is a *pause*, and the warning names its likely cause, such as a *call* of a state machine's method that held the GIL. If
+most samples are slightly late, the process is *busy*, and the warning names the thread that uses the most CPU time.
 """
 
 import sys
@@ -14,21 +16,21 @@ from ...runtime.threads import Signal, ThreadRuntime
 from ..services import NodeLogger, NodeServices
 
 # Fractions of heartbeat_timeout.
-_SAMPLE_FRACTION = 0.1
+_SAMPLE_FRACTION = 0.1  # The length of a sample.
 _IDLE_SAMPLE_FRACTION = 0.25
-_CALL_FRACTION = 0.25
-_PAUSE_FRACTION = 0.5
+_CALL_FRACTION = 0.25  # A pause this long is reported if a call caused it.
+_PAUSE_FRACTION = 0.5  # A pause this long is reported whatever caused it, unless the server has no peers.
 
 _MIN_TIMEOUT = 0.3
 """A shorter heartbeat timeout is treated as this one, or ordinary scheduling delays would be reported."""
 _IDLE_SHARE = 0.2
 """A process that uses less than this share of a CPU is sampled less often, because wakeups are its main cost."""
-_BUSY_SECONDS = 10.0
+_BUSY_SECONDS = 10.0  # The period over which the lateness is averaged.
 _BUSY_LATENESS = 0.008
 """The mean lateness, in seconds, that is reported. It exceeds the 5 ms that a single busy thread causes."""
 _BUSY_OWN_SHARE = 0.2
 """If pyraft's threads use more of the process's CPU time than this, the load is the cluster's own work."""
-_REPEAT_SECONDS = 60.0
+_REPEAT_SECONDS = 60.0  # The interval between two warnings about pauses with the same cause.
 _BUSY_REPEAT_SECONDS = 600.0
 
 _SMALL_STEPS = (
@@ -163,7 +165,7 @@ class PauseWarnings:
 
 
 def _has_computed(pause: Sample, cpu: float) -> bool:
-    """Return whether ``cpu`` is clearly more than a thread can have used before the timer was due."""
+    """Return whether ``cpu`` seconds are clearly more than fit into the sleep, so that some were used in the pause."""
     return cpu - pause.timeout > pause.late / 10
 
 

@@ -1,7 +1,9 @@
-"""Report a server that makes no progress.
+"""Report a server that makes no progress: a stalled state machine, snapshot or commit index.
 
-This runs on a thread of its own, ``pyraft-<id>-progress``, because the main thread and the FSM thread are the
-ones that may be stuck. It counts its own checks (*samples*), not seconds, so a pause of the process is not a stall.
+This runs on a thread of its own, ``pyraft-<id>-progress``, because the main thread and the FSM thread are the ones that
+may be stuck. Once a second, it takes a *sample* of a position that changes whenever that work advances. It counts the
+samples without a change, not seconds, so a pause of the process is not a stall. The thread also warns if the time that
+commands see is ahead of the clock, and prompts the server's other periodic work.
 """
 
 import os
@@ -15,11 +17,11 @@ from ..rules.timing import MAX_TIME_AHEAD
 from .pauses import PauseMonitor
 
 _INTERVAL = 1.0  # seconds
-_STALL_SAMPLES = 10
-_PERSIST_STALL_SAMPLES = 60
+_STALL_SAMPLES = 10  # for the state machine and the commit index
+_PERSIST_STALL_SAMPLES = 60  # for ``FSMSnapshot.persist``
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)\n(?:    (.{1,200}))?', re.MULTILINE)
-_MAX_FRAMES = 6
+_MAX_FRAMES = 6  # of a stalled thread's stack, in a report
 _IMPORT_ADVICE = (
     "That code waits for an import on another thread. If the imported module starts this server or waits for it, "
     "every start hangs: move those calls into a function that runs after the import"
@@ -39,13 +41,13 @@ class ProgressMonitor:
         self._persist_position: int | None = None
         self._persist_samples = 0
         self._fsm_problem = self._commit_problem = ""
-        self._reported = 0
+        self._reported = 0  # The number of problems at the previous sample.
 
     def stop(self) -> None:
         self._stopping.set()
 
     def problems(self) -> list[str]:
-        """Describe the current stalls. Each ends at once with any progress. May be called from any thread."""
+        """Describe the current stalls, omitting any whose work has advanced since. May be called from any thread."""
         node = self._node
         problems = [self._fsm_problem] if node.fsm.status.is_stalled else []
         is_unchanged = node.state.commit_index == self._commit_index
@@ -123,7 +125,7 @@ class ProgressMonitor:
     def _sample_command_time(self) -> None:
         node = self._node
         latest = node.fsm.capabilities.command_time()
-        ahead = latest and (latest - node.runtime.wall_time_ns()) / 1e9
+        ahead = latest and (latest - node.runtime.wall_time_ns()) / 1e9  # seconds
         node.problems.set_problem(
             "command time",
             f"command_context().now is {ahead:.0f} s ahead of this server's clock, and stands still until the "

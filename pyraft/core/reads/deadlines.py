@@ -1,4 +1,8 @@
-"""The deadlines of futures that wait for the state machine. The read thread owns them, because it never blocks."""
+"""Timeouts for futures that wait for the state machine.
+
+The FSM thread cannot enforce them, because it may be blocked in the application's code. The read thread (reader.py)
+never blocks, so it keeps the deadlines and fails each future whose time is up.
+"""
 
 from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heappush
@@ -9,7 +13,7 @@ from ...futures import RaftFuture
 
 
 class Deadline:
-    """The time at which a future fails. It lets go of the future, and so of its result, once that is done."""
+    """When a future fails. ``future`` becomes None once it is done, so that the heap does not keep its result."""
 
     __slots__ = ("at", "future", "make_error")
 
@@ -36,7 +40,7 @@ class Deadlines:
     def __init__(self) -> None:
         self.next_at = inf
         self._heap: list[Deadline] = []
-        self._prune_at = 0
+        self._prune_at = 0  # The size of the heap beyond which the deadlines of done futures are removed.
 
     def add(self, deadline: Deadline) -> None:
         if len(self._heap) > self._prune_at:

@@ -35,16 +35,10 @@ class ReadIndexRounds:
         contacts: Callable[[], list[float]],
         beat_now: Callable[[], None],
     ) -> None:
-        """Initialize the rounds.
-
-        Args:
-            contacts: Returns, for each voter, the send time of the latest request that it responded to.
-            beat_now: Makes every heartbeat thread send a heartbeat immediately.
-        """
         self._node = node
         self._leadership = leadership
-        self._contacts = contacts
-        self._beat_now = beat_now
+        self._contacts = contacts  # For each voter, the send time of the latest request that it responded to.
+        self._beat_now = beat_now  # Sends a heartbeat to every peer.
         self._deferred: list[ReadCallback] = []  # reads received before an entry of this term was committed
         self._pending: list[_PendingRead] = []
 

@@ -1,9 +1,13 @@
 """The comparison of command outcomes between members, which travels on heartbeats.
 
 A *digest* here is a checksum of the outcomes of a range of entries, and a *scheme* is a member's encoding of outcomes.
-The leader asks each peer for the digest of the entries that both have applied. If it differs from its own,
-the leader narrows the range down over the next heartbeats and opens a ``Dispute``. Heartbeats carry the
-disputes to every member, and each member responds with its digest of the disputed ranges.
+A member's *extent* is the part of the log for which it has digests. For old entries, it has them only per ``BLOCK``.
+
+1. ``PeerComparison``, on the leader, asks a peer for the digest of the entries that both have applied. A request lists
+   *bounds*, and each two consecutive bounds are a range ``(after, last]``.
+2. If the digest differs from its own, the leader narrows the range down over the next heartbeats and opens a
+   ``Dispute``.
+3. Heartbeats carry the disputes to every member, whose ``OutcomeCheck`` responds with its digest of those ranges.
 
 Each member reports its own digests and stores the disputes, so a report survives restarts and leader
 changes, and ends when the member has been rebuilt or its state is verified. See docs/design/divergence.md.
@@ -40,7 +44,7 @@ _FAN_OUT = 32
 _MAX_LAG_TIMEOUTS = 3
 """The election timeouts by which a peer's state machine may trail the leader's, including two comparisons."""
 
-Disputes = tuple[Dispute, ...]
+Disputes = tuple[Dispute, ...]  # A dispute is identified by its range, ``dispute[:2]``.
 
 
 class OutcomeCheck:
@@ -87,7 +91,7 @@ class OutcomeCheck:
             return b""
         digests = [history.digest(after, last) for after, last in pairwise(bounds)]
         if digests and None not in digests and scheme == history.scheme:
-            self.note_gap(leader, history.compared, bounds[0])
+            self.note_skipped(leader, history.compared, bounds[0])
             history.mark_compared(bounds[-1])
         if disputes or self.disputes:
             with self._lock:
@@ -107,7 +111,7 @@ class OutcomeCheck:
                 return dispute.first, dispute.last, dispute.agreed
         return None
 
-    def note_gap(self, member: str, after: int, last: int) -> None:
+    def note_skipped(self, member: str, after: int, last: int) -> None:
         """Record that the comparison with ``member`` skips the entries in ``(after, last]``."""
         fsm = self._node.fsm
         history = fsm.applied.outcomes
@@ -126,10 +130,11 @@ class OutcomeCheck:
             return self.disputes
 
     def settle(self, index: int, equal: Collection[str]) -> None:
-        """Withdraw from the disputes up to ``index``, if a verification has confirmed this server's state there.
+        """Withdraw this server from the disputes up to ``index``, if a verification has confirmed its state there.
 
         Args:
-            equal: The members with the same state. They must include a witness or, without a majority, all parties.
+            equal: The members with the same state. They must include a witness, which no dispute names. For a dispute
+                without a majority, they must instead include every member that it names.
         """
         id, disputes = self._node.id, self.disputes
         has_witness = any(not involves(disputes, [member]) for member in equal)
@@ -196,15 +201,16 @@ class PeerComparison:
         self._replication = replication
         self._extent: Extent | None = None  # from the peer's latest response
         self._suspect: tuple[int, int] | None = None  # the range that is being narrowed down
-        self._bounds: Sequence[int] = ()  # of the request in flight
-        self._sent: Disputes = ()  # likewise
+        self._bounds: Sequence[int] = ()  # the bounds in the request in flight
+        self._sent: Disputes = ()  # the disputes in that request
         self._sent_since = -inf  # since when the requests have carried these disputes
-        self._next_at = -inf
+        self._next_at = -inf  # when the next routine comparison is due
         self._covered = -1  # the peer's checked index if the request in flight finds no difference
         self._own_progress: deque[tuple[float, int]] = deque()  # recent times and applied indexes
         # The last index from earlier terms, up to which the first comparison checks for skipped entries. It is 0 for a
         # peer that is added later, because such a peer cannot have applied those entries before this server did.
         self._inherited = 0 if replication.leadership.is_readable else node.state.log.last.index
+        # Whether this server had compared any outcomes before it began to replicate to the peer.
         self._has_compared = bool(node.fsm.applied.outcomes.compared)
 
     def request(self, now: float) -> bytes:
@@ -242,11 +248,11 @@ class PeerComparison:
         replication.is_refusing = is_complete and response[0] == _REFUSING_FORMAT
         if not is_complete or response[0] not in (_FORMAT, _REFUSING_FORMAT):
             replication.scheme = 0
-            replication.checked_index = inf
+            replication.checked_index = inf  # The peer takes no part, so it is judged by its log alone.
             return
         extent = Extent(*_RESPONSE.unpack_from(response)[1:])
         replication.scheme = extent.scheme
-        if extent.scheme != self._node.fsm.applied.outcomes.scheme:
+        if extent.scheme != self._node.fsm.applied.outcomes.scheme:  # The digests cannot be compared.
             replication.checked_index = extent.end
             return
         self._extent = extent
@@ -261,11 +267,11 @@ class PeerComparison:
             # If this server had compared nothing before its election, look for skipped entries with every peer. The
             # first peer that agrees may have missed the same entries as this server, so it cannot vouch for them.
             after = history.compared if self._has_compared else 0
-            self._check.note_gap(replication.peer.id, after, min(bounds[0], self._inherited))
+            self._check.note_skipped(replication.peer.id, after, min(bounds[0], self._inherited))
             history.compared, self._inherited = max(history.compared, bounds[-1]), 0
 
     def _raise_required_index(self, now: float) -> None:
-        """Require a fit peer to have applied what the leader had a moment ago. Under load, no peer is up to date."""
+        """Raise the index that a fit peer must have applied. It trails the leader's, as every peer does under load."""
         history, progress, replication = (
             self._node.fsm.applied.outcomes,
             self._own_progress,
@@ -278,7 +284,7 @@ class PeerComparison:
         replication.required_index = max(replication.required_index, index)
 
     def _review(self, now: float) -> Disputes:
-        """Return the current disputes, and stop waiting for members that have not responded in time."""
+        """Return the current disputes. Mark those as due that the members have had enough time to answer."""
         is_late = now - self._sent_since > 2 * self._node.config.heartbeat_timeout
         return self._check.update(
             lambda known: [d._replace(is_due=True) if is_late and d in self._sent else d for d in known]
@@ -295,7 +301,7 @@ class PeerComparison:
         # Beyond the acknowledged index, the peer may have a foreign log.
         after, last = max(own.start, peer.start), min(own.end, peer.end, self._replication.acked_index)
         exact_from = max(own.exact_from, peer.exact_from)
-        if after < exact_from:
+        if after < exact_from:  # Old ranges must begin and end at multiples of BLOCK.
             after += -after % BLOCK
         if last < exact_from:
             last -= last % BLOCK
@@ -348,11 +354,7 @@ def _encode(disputes: Disputes) -> bytes:
 
 
 def _decode(data: bytes) -> Disputes:
-    """Decode the disputes in a request or in the stable store.
-
-    Raises:
-        ValueError: If ``data`` is malformed.
-    """
+    """Decode the disputes in a request or in the stable store. Raise ``ValueError`` if they are malformed."""
     if not data:
         return ()
     try:
