@@ -79,7 +79,6 @@ def leader_term(rpc: IncomingRpc) -> int | None:
 
 
 def reject_proposals(node: NodeContext) -> None:
-    """Fail all queued proposals with ``NotLeaderError``."""
     node.proposals.channel.clear()
     waiting = node.proposals.take(node.config.max_proposals, node.config.max_proposal_bytes)
     node.notifier.fail(futures_of(waiting), node.problems.not_leader_errors())

@@ -1,4 +1,8 @@
-"""Rules that decide which members have diverged in a disputed range of the log, and when a dispute ends."""
+"""Rules that decide which members have diverged in a disputed range of the log, and when a dispute ends.
+
+The leader opens a dispute when a peer's commands have had other outcomes than its own (replication/comparison.py).
+Every member then reports its checksum for that range. The leader may itself be wrong, so a quorum decides.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -26,7 +30,7 @@ class Dispute(NamedTuple):
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The members that differ from the majority, or all of them if there is none. Empty if it is over."""
+        """The members that differ from ``agreed``, or all if no quorum agrees. Empty once the dispute is over."""
         if self.agreed is None and len(set(self.digests.values())) < 2:
             return ()
         return tuple(sorted(id for id, digest in self.digests.items() if digest != self.agreed))

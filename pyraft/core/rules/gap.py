@@ -1,18 +1,20 @@
 """The indexes and terms that a recovery or a restore skips, so that it does not reuse those of lost entries.
 
-The gap in the indexes keeps fencing tokens and revisions rising. ``state/recovery_entries.py`` skips the terms.
+Fencing tokens and revisions are log indexes, so skipping indexes keeps them rising. Skipping terms keeps the new
+entries apart from those that a lost leader may have written. A recovery appends the new configuration to each surviving
+log, in a far higher term (``state/recovery_entries.py``). That entry is the *recovery entry*.
 """
 
 from .election import LogPosition
 from .log_checksum import are_different_clusters
 
 RECOVERY_TERM_GAP = 2**16
-"""How many terms a recovery's entry normally skips at least: more than the lost servers can have used unnoticed."""
+"""The terms that a recovery entry normally skips at least: more than the lost servers can have used unnoticed."""
 ELECTION_TERM_GAP = 64 * RECOVERY_TERM_GAP
 """How far a recovery raises the current term, so that the next leader's term exceeds every voter's recovery entry."""
 
 FIXED_GAP = 10**9
-"""The gap if the clock is of no use. No member is ever that many entries behind."""
+"""The indexes to skip if the clock is implausible or behind the log. No member is ever that many entries behind."""
 _EARLIEST_CLOCK = 2**50
 """In microseconds, the year 2005. A clock that shows an earlier time was never set."""
 _LATEST_CLOCK = 2**52
@@ -33,17 +35,20 @@ def default_gap_end(last_index: int, now_ns: int) -> int:
 def restore_needs_gap(index: int, lineage: bytes, own_last_index: int, own_lineage: bytes) -> bool:
     """Return whether a backup at ``index`` comes from a log that may have used indexes beyond the end of this log.
 
-    That is assumed if the backup is ahead of this log, or from another cluster. A gap cannot be undone, so an unknown
-    cluster ID is not enough.
+    That is assumed if the backup is ahead of this log, or if the checksums (``lineage``) name different clusters. A gap
+    cannot be undone, so an unknown cluster ID is not enough.
     """
     return index > own_last_index or are_different_clusters(lineage, own_lineage)
 
 
 def without_recovery_entry(last: LogPosition, previous_term: int) -> LogPosition:
-    """Return where an election takes a log to end: at ``last``, a configuration, unless a repeated recovery added that.
+    """Return the last position of a log that ends in a configuration entry, for the comparison of logs in an election.
 
     A cluster's second or later recovery appends no entry on a voter that already has the new members. The other voters
-    append an entry in a much higher term, so even their outdated logs would win the election if that entry counted.
+    append a recovery entry, and would win with outdated logs if it counted. Such an entry is therefore left out.
+
+    Args:
+        previous_term: The term of the entry before ``last``. Above ``ELECTION_TERM_GAP``, it shows an earlier recovery.
     """
     if previous_term > ELECTION_TERM_GAP and last.term - previous_term >= RECOVERY_TERM_GAP:
         return LogPosition(previous_term, last.index - 1)
