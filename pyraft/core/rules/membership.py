@@ -45,7 +45,10 @@ class Configurations:
         return cls(configuration, index, configuration, index)
 
     def with_snapshot(self, configuration: Configuration, index: int) -> Configurations:
-        """Return the state after a snapshot replaces a prefix of the log and later entries are kept."""
+        """Return the state after a snapshot replaces a prefix of the log and later entries are kept.
+
+        ``configuration`` is the snapshot's, and ``index`` is that of its configuration entry.
+        """
         if self.latest_index <= index:
             return Configurations.from_snapshot(configuration, index)
         if self.committed_index <= index:
@@ -133,8 +136,8 @@ def needs_quorum_probe(
         return True
     if has_responded or after.voters == current.voters:
         return False
-    # Two voters have no quorum without either one. To move one of them, or to add the second one without
-    # catch-up, the operator changes the configuration first and starts the server afterward.
+    # The change adds, promotes or moves a voter. With two voters, a quorum needs that very server. The operator may
+    # have to change the configuration first and start the server afterward, so only a promotion is probed then.
     is_promotion = current.find(change.id) is not None and not current.is_voter(change.id)
     return is_promotion or len(after.voters) > 2
 
@@ -176,7 +179,6 @@ def _apply_change(current: Configuration, change: MembershipChange) -> tuple[Ser
 
 
 def _with_server(current: Configuration, changed: Server) -> tuple[Server, ...]:
-    """Return the servers with ``changed`` replacing the one that has its ID, or appended if there is none."""
     if current.find(changed.id) is None:
         return (*current.servers, changed)
     return tuple(changed if server.id == changed.id else server for server in current.servers)

@@ -1,4 +1,7 @@
-"""Plan the single-server changes that take a cluster from its current voters to a given set.
+"""Plan the single-server changes that take a cluster from its current voters to a given set, the *target*.
+
+For ``change_members``, the leader (core/members/steps.py) makes a plan, carries out its first step, and plans again.
+A member is *available* if it accepts the leader's entries. To *move* a member is to change its address.
 
 Promoting an available server, or removing an unavailable voter, never lowers the failure tolerance. Removing an
 available voter never raises it. A plan makes all changes of the first kind before any of the second, so the
@@ -99,8 +102,8 @@ class _Planner:
                     f"the voters {_names(voters)} have no quorum without {_names(down)}. Restart the "
                     "unavailable voters, or leave them out of the new voters"
                 )
-        # The limit assumes that every future voter is available. Otherwise, repeating a call that a failure has
-        # stopped would make the very removals that it refused.
+        # The limit counts every future voter as available. If a voter that is down lowered the limit, a call that
+        # has refused a removal because of that voter would make the removal when it is repeated.
         default = min(self._tolerance(), spare_voters(target, target))
         self.min_tolerance = default if min_tolerance is None else min_tolerance
 
@@ -119,14 +122,14 @@ class _Planner:
         self._remove_unavailable()
 
     def remove_old_voters(self, leader: str, successor: str | None) -> None:
-        """Remove the remaining old voters. The leader is last, because its successor may be unable to go on."""
+        """Remove the remaining old voters. The leader is last, because its successor may not finish the plan."""
         for id in sorted(self._to_remove(), key=lambda id: id == leader):
             if id == leader and successor is not None:
                 self._step("transfer", successor)
             self._step("remove", id)
 
     def _place(self, id: str, waiting: tuple[str, ...]) -> None:
-        """Add or move ``id``, after freeing its address. The servers in ``waiting`` cannot move until ``id`` has."""
+        """Give ``id`` its target address. ``waiting`` has the servers that wait for this move, to detect a cycle."""
         address = self._target[id]
         holder = next((server for server in self._members.servers if server.address == address), None)
         if holder is not None and holder.id == id:

@@ -1,7 +1,7 @@
 """The checksum that a snapshot's sender announces, and that its receiver compares before it keeps the snapshot.
 
-It is the CRC-64/XZ of the data, followed by the fields that the receiver stores with it. The data comes first, so
-that the sender can continue from the checksum that its store already has.
+It is one CRC-64/XZ over the data and then over the request's fields that the receiver stores as metadata. The data
+comes first, so that the sender can continue from the checksum of the data that its store already has.
 """
 
 from ...messages import InstallSnapshotRequest

@@ -11,7 +11,7 @@ MIN_BACKOFF = 0.01
 _MAX_ADAPTIVE_TIMEOUTS = 30
 
 MAX_TIME_AHEAD = 60.0
-"""The seconds by which the time of commands may be ahead of a clock before one of them counts as wrong."""
+"""The seconds by which ``CommandContext.now`` may be ahead of a member's wall clock before a clock counts as wrong."""
 
 
 def randomized(minimum: float, rng: random.Random) -> float:
@@ -70,13 +70,15 @@ def check_quorum_deadline(contacts: Collection[float], lease: float) -> float:
     from when the request was sent).
 
     Args:
-        contacts: For each voter, the time at which the leader *sent* the latest request that the voter
-            responded to. The leader passes the current time for itself.
+        contacts: As for ``quorum_contact``. The leader passes the current time for itself.
         lease: The number of seconds for which a response counts as recent.
     """
     return quorum_contact(contacts) + lease
 
 
 def pause_grace_period(heartbeat_timeout: float, lease: float) -> float:
-    """Return the seconds that a leader has to reach a quorum after a pause: the longest round trip."""
+    """Return the seconds for one more round of heartbeats, which a leader gets after its process was paused.
+
+    Half of ``heartbeat_timeout`` is the longest round trip that ``check_quorum_timeout`` (here ``lease``) allows.
+    """
     return min(heartbeat_timeout / 2, lease)

@@ -1,6 +1,7 @@
-"""The CRC-64 of a snapshot's data, which a sender needs before the transfer.
+"""The CRC-64 of a snapshot's data, which the leader needs before it sends the snapshot to a peer.
 
-hashicorp/raft's protocol has no room for a checksum after the data.
+hashicorp/raft's protocol has no room for a checksum after the data. Unless the store already has the checksum, the
+data is therefore read twice: by rewinding the stream, or else from a second stream.
 """
 
 import io
@@ -51,7 +52,7 @@ def data_crc(
 
 
 def _stored_crc(source: BinaryIO, size: int) -> int | None:
-    """Return the checksum that ``FileSnapshotStore`` has, unless another store has wrapped its stream."""
+    """Return the checksum that ``FileSnapshotStore`` offers in ``_pyraft_crc64``, unless its stream is wrapped."""
     raw: object = source.raw if type(source) is io.BufferedReader else source
     find: Callable[[object, int], int | None] | None = getattr(type(raw), "_pyraft_crc64", None)
     return None if find is None else find(raw, size)

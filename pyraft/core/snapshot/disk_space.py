@@ -1,4 +1,4 @@
-"""The warning that a disk is nearly full, before a write fails."""
+"""The warning that a disk is nearly full. The snapshot thread checks the disks whenever it checks its schedule."""
 
 import os
 from collections.abc import Iterable
@@ -23,11 +23,7 @@ class DiskSpaceMonitor:
         self._low: set[str] = set()
 
     def check(self, snapshot_bytes: int) -> None:
-        """Check the free space in each directory.
-
-        Args:
-            snapshot_bytes: The size of the latest snapshot, as an estimate of the space that the next one needs.
-        """
+        """Check each directory. ``snapshot_bytes``, the latest snapshot's size, estimates what the next one needs."""
         for directory in self._directories:
             space = self._runtime.disk_room(directory)
             if space is None:

@@ -2,6 +2,7 @@
 
 A command passes through several threads, and each would wait a whole switch interval for the GIL while
 ``FSMSnapshot.persist`` computes. The sink therefore releases the GIL often, and sleeps (*rests*) while commands run.
+Time spent working earns *credit*, and resting uses it up, so the stream ends however many commands arrive.
 """
 
 from collections.abc import Callable
@@ -11,9 +12,9 @@ from ..services import NodeServices
 
 _SLICE_SECONDS = 0.0005
 """The work between two releases of the GIL, and the interval at which a rest checks whether it may end."""
-_HANDOFF_SECONDS = 0.00002
+_HANDOFF_SECONDS = 0.00002  # The shortest rest, which only lets another thread take the GIL.
 _MAX_EARNED_SECONDS = 0.005
-"""Each period of work allows an equally long rest, but at most this. During longer work, other threads run anyway."""
+"""The most credit that one period of work earns. During longer work, Python switches to other threads anyway."""
 _MAX_CREDIT_SECONDS = 0.02
 _BULK_BYTES = 256 * 1024
 """No rest follows a write this large. Such writes are too far apart for a rest to help, or release the GIL anyway."""
@@ -26,11 +27,7 @@ _BLIND_SHARE = 0.1
 
 
 class Pacer:
-    """The pauses, called rests, in writing one stream. Together they take no longer than the work between them.
-
-    Attributes:
-        rested: The seconds of rest so far.
-    """
+    """The rests in writing one stream, which have taken ``rested`` seconds so far."""
 
     def __init__(self, node: NodeServices, may_rest: Callable[[], bool]) -> None:
         self.rested = 0.0
@@ -38,8 +35,8 @@ class Pacer:
         self._may_rest = may_rest
         self._clock = node.runtime.measured
         self._resumed_at = self._unblocked_at = self._clock()
-        self._progress_at = -inf
-        self._position = node.fsm.status.position
+        self._progress_at = -inf  # When ``_position`` last changed.
+        self._position = node.fsm.status.position  # A value that changes with any progress of the FSM thread.
         self._credit = 0.0
 
     def give_way(self, size: int) -> None:
@@ -92,6 +89,7 @@ class DigestPacer:
         self._pacer.give_way(size)
 
     def _has_time(self) -> bool:
+        """Return whether the digest can rest and still end in time, judging by its speed so far."""
         elapsed, rested = self._clock() - self._started_at, self._pacer.rested
         if 0 < self.size <= self._expected_size:
             remaining_work = (elapsed - rested) * (self._expected_size / self.size - 1)

@@ -1,6 +1,7 @@
 """The replicators' requests for a snapshot of an on-disk state, which is written only on demand.
 
-See docs/design/on-disk-state.md.
+A replicator whose peer needs a snapshot blocks in ``wait``, until the snapshot thread has obtained one in ``serve``.
+After a failure, all requests get the same error for a while, and the server reports it among its problems.
 """
 
 from collections import deque
@@ -12,7 +13,7 @@ from ..state.leadership import PeerReplication
 from .peer_streams import PeerSnapshot
 from .retention import LogRetention
 
-_TOPIC = "snapshot for a peer"
+_TOPIC = "snapshot for a peer"  # The key of the failure in ``Problems``.
 
 _Obtain = Callable[[PeerReplication, Callable[[], None]], PeerSnapshot]
 

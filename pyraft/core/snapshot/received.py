@@ -1,7 +1,8 @@
 """Keep a snapshot from a leader readable until the FSM thread has opened it.
 
-The store retains only its newest snapshots, including those that were received and then not installed. They can
-displace the installed one while the FSM thread is busy. A stream that is already open stays readable.
+The store retains only its newest snapshots, so further transfers can displace an installed snapshot while the FSM
+thread is busy. An open stream stays readable, so a *spare* stream is opened on arrival (``hold``), kept if the main
+thread installs the snapshot (``keep``), and given to the FSM thread if the store can no longer open it (``open``).
 """
 
 from collections.abc import Callable, Iterator

@@ -39,7 +39,7 @@ class RestoredSnapshot:
             StorageError: If neither is certain. The server must stop.
         """
         if not self._is_remote:
-            # A local store lists a snapshot at once, so only an I/O error leads past these two checks.
+            # A local store lists a snapshot at once, so one of these checks decides, unless there is an I/O error.
             if self._is_listed(meta):
                 return True
             if self._is_missing(meta):
@@ -78,7 +78,7 @@ class RestoredSnapshot:
         return True
 
     def _is_only_late(self, meta: SnapshotMeta, needs_earlier: bool) -> bool:
-        """Return whether a later start can be expected to find the unlisted snapshot ``meta``."""
+        """Return whether the store's listing seems merely late, so that a later start will find ``meta``."""
         listed = self._list()
         if any(
             other.id != meta.id and snapshot_position(other) >= snapshot_position(meta) for other in listed

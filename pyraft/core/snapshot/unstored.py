@@ -34,7 +34,6 @@ def copy_unstored(
     Raises:
         SnapshotFailedError: If the state machine or the temporary directory failed.
     """
-
     file: BinaryIO = BytesIO()
     try:
         if not fits_in_memory:
