@@ -1,4 +1,8 @@
-"""Startup, failure handling and shutdown of a server's background threads."""
+"""Startup, failure handling and shutdown of a server's background threads.
+
+Python cannot kill a thread, and user code may never return. At a shutdown, such a thread gets a grace period. It is
+then *abandoned*: its pending futures fail, and ``join`` describes it as stuck.
+"""
 
 from collections.abc import Callable
 
@@ -36,7 +40,7 @@ class Supervisor:
         self._backups = backups
         self._app_rpc = app_rpc
         self._directory_monitor = directory_monitor
-        self._tasks: list[Task] = [_NoThread(reader.abandon)]
+        self._tasks: list[Task] = [_NoThread(reader.abandon)]  # All threads but the next three.
         self._fsm_task: Task = _NoThread(context.fsm.abandon)
         self._notify_task: Task = _NoThread(context.notifier.abandon)
         self._snap_task: Task = _NoThread(snapshotter.abandon)

@@ -23,7 +23,7 @@ class FsmUser(Protocol):
 
 # Keyed by id(), because an FSM may be unhashable.
 _users: WeakValueDictionary[int, FsmUser] = WeakValueDictionary()
-_changed: WeakValueDictionary[int, FSM] = WeakValueDictionary()
+_changed: WeakValueDictionary[int, FSM] = WeakValueDictionary()  # Changed by a stopped server or a recovery.
 
 
 def check_not_shared(fsm: FSM) -> None:

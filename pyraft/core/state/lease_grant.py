@@ -29,7 +29,6 @@ class LeaseGrant:
         """Grant a lease to ``leader``. May be called from any thread.
 
         Args:
-            term: The leader's term.
             duration: The requested duration in seconds. It is capped at the persisted maximum, so that the
                 grant is still honored after a restart.
 

@@ -1,7 +1,8 @@
 """An approximate index of the log's size, used to bound the log in bytes as well as in entries.
 
-The main thread records a sample for every 64 KiB that it appends. Entries that existed at startup are scanned
-once, backward and in batches, and only as far as needed.
+Snapshots and compaction ask how many bytes follow an index. For every 64 KiB that it appends, the main thread therefore
+records a *sample*: an index, and the bytes up to that index. Entries that existed at startup are scanned once, backward
+and in batches, and only as far as needed.
 """
 
 from bisect import bisect_right
@@ -63,6 +64,7 @@ class LogSizes:
             return
         kept = [sample for sample in (*self._older, *self._samples) if sample.last < first]
         truncated_bytes = self.total - kept[-1].upto if kept else 0
+        # ``total`` never decreases, so shift the remaining samples up until the last one equals it.
         self._samples = [_Sample(sample.upto + truncated_bytes, sample.last) for sample in kept] or [
             _Sample(self.total, first - 1)
         ]

@@ -2,7 +2,8 @@
 
 A web service submits one command from each handler, and releases the GIL in between. Without this hint, the first
 handler of a loop iteration would start a batch, whose work would then interrupt all the others. The commands of one
-iteration are a *burst*.
+iteration are a *burst*. ``Raft.apply`` reports each command to ``on_command``. The thread that writes or forwards the
+next batch calls ``try_wait``, and waits until the burst is *released* or its time is up.
 
 Commands are queued regardless, and every wait ends by the clock, so nothing depends on a loop running again. Any
 thread may use these classes without a lock: a race can only end a wait early, or leave it to the clock.
@@ -72,7 +73,8 @@ class Burst:
             wake()
 
     def _after_iteration(self, loop: AbstractEventLoop, remaining: int) -> None:
-        # Wait for the other callers of the previous burst. Otherwise the two groups would take turns forever.
+        # If the previous burst was larger, wait for the rest of its clients. Otherwise they would split into two
+        # groups, whose smaller batches alternate forever.
         if remaining and self.count < self._previous_count:
             loop.call_soon(self._after_iteration, loop, remaining - 1)
         else:

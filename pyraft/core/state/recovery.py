@@ -1,8 +1,9 @@
 """The record of a recovery that the cluster has yet to complete. docs/design/snapshots-and-restore.md explains it.
 
-A recovery saves the record in the stable store. A leader *owes* the gap until it has skipped those indexes. A voter
-that starts empty has no record, so such a leader also *marks* its no-op with the gap's end. The first entry without
-that mark that a later leader commits completes the recovery.
+After a recovery, a leader must leave a gap in the log indexes before it accepts commands, and *owes* that gap until it
+has done so. The recovery saves the gap's end in the stable store. A voter that starts empty has no such record, but may
+become the next leader, so a leader that owes the gap also *marks* its no-op with the gap's end. The recovery is
+complete once a leader that was elected after it has committed an entry without that mark.
 """
 
 import struct
@@ -37,11 +38,7 @@ def encode_recovery(recovery: Recovery, members: Configuration) -> bytes:
 
 
 def decode_recovery(record: bytes | None, members: Configuration) -> Recovery | None:
-    """Return the recovery in ``record``, or None if there is none, or if it ended before it had changed the members.
-
-    Raises:
-        CorruptStoreError: If the record is truncated.
-    """
+    """Return the recovery in ``record``, or None if there is none, or if it ended before it had changed the members."""
     if not record:
         return None
     if len(record) < _RECORD.size:

@@ -1,6 +1,8 @@
 """The entries with which a recovery puts the new configuration into a log.
 
-These functions only read the log. docs/design/snapshots-and-restore.md, under "Recovery", says why terms are skipped.
+pyraft/recovery.py appends them on a stopped server. They skip many terms, because the lost servers may have written
+other entries at the same indexes. If several voters are recovered, an election then chooses among their logs, so the
+entries must not change which log is the newest. docs/design/snapshots-and-restore.md, under "Recovery", has each rule.
 """
 
 from zlib import crc32
@@ -39,7 +41,7 @@ def leader_entries(last: int, term: int, members: Configuration, now: int) -> li
 def entries_for_election(end: LogPosition, server_id: str, members: Configuration, now: int) -> list[Log]:
     """Return the entries to append at ``end`` on one of several voters, so that the newest log still wins."""
     if end.index < ORIGIN_INDEX:
-        # Entry 2 identifies the cluster, so it must be unique. Its term stays low, so that logs with writes win.
+        # Entry 2 identifies the cluster, so it must be unique. It gets no term gap, so that logs with writes win.
         return leader_entries(
             end.index, skip_terms(end.term + 1, server_id.encode()) - RECOVERY_TERM_GAP, members, now
         )
@@ -50,7 +52,7 @@ def entries_for_election(end: LogPosition, server_id: str, members: Configuratio
 
 def is_recovered(log: NodeLog, base: SnapshotMeta | None, end: LogPosition, members: Configuration) -> bool:
     """Return whether the log up to ``end`` shows that a recovered cluster has already run with ``members``."""
-    if end.term <= ELECTION_TERM_GAP:
+    if end.term <= ELECTION_TERM_GAP:  # A recovery of several voters raises the term above this.
         return False
     for index in range(end.index, log.snapshot.index, -1):
         if (entry := log.stored(index)).type is LogType.CONFIGURATION:
@@ -74,6 +76,6 @@ def end_before_recovery(log: NodeLog) -> LogPosition:
 
 
 def _are_from_one_recovery(first: Log, second: Log) -> bool:
-    """Return whether the two are ``leader_entries``. A real leader appends them at different times."""
+    """Return whether the two are ``leader_entries``, which share a timestamp. A real leader's entries would not."""
     expected = second.term, LogType.NOOP, unique_noop_data(second.appended_at)
     return (first.term, first.type, first.data) == expected
