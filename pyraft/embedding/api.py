@@ -1,4 +1,8 @@
-"""The ``embed`` function, which validates its arguments and describes the member to the supervisor."""
+"""The ``embed`` function, which validates its arguments and describes the member to the supervisor.
+
+The supervisor is a separate process that starts the member in a third process. ``embed`` therefore encodes its
+arguments as JSON, and classes as "module:Class". ``_load`` in member.py decodes them.
+"""
 
 import hashlib
 import json
@@ -44,7 +48,7 @@ lazy from ..transport.base import Transport
 lazy from ..transport.tls import Tls, checked_tls, secrets_of
 
 own_directory: str | None = None
-"""In a member's process, its directory. The module of its state machine may call ``embed`` when imported."""
+"""In a member's process, its directory. If the FSM's module calls ``embed`` there, that must not wait for itself."""
 
 
 def embed(
@@ -154,7 +158,8 @@ def embed(
         attachment = MemberAttachment(path, request)
         attachment.open(start_timeout)
         client._context.attachment = attachment
-        if is_before_uwsgi_fork():  # Wait for the first use: without a master, this process becomes a worker.
+        # A thread could hang uWSGI's workers. Start it at the first use, because this process may become a worker too.
+        if is_before_uwsgi_fork():
             cast("ClientRuntime", client._context.runtime).before_spawn = attachment.resume
         else:
             attachment.resume()
@@ -238,11 +243,11 @@ def _encode_tls(argument: object) -> Message | Literal[False] | None:
     """Return the secret, or the arguments of ``Tls.from_files``, which follows a rotation, or those of ``Tls``."""
     if argument is None:
         return None
-
     tls = checked_tls(argument)
     if tls is None:
         return False
-    if secrets_of(tls):  # Each worker derives other certificates, which would restart the member.
+    # Send the secret: each worker derives other certificates from it, which would count as changed settings.
+    if secrets_of(tls):
         return {"secret": " ".join(secrets_of(tls)), "hosts": sorted(tls._hosts)}
     if tls.files is not None:
         *files, client_ca = (file and os.path.abspath(file) for file in (*tls.files, tls.client_ca_file))
@@ -261,7 +266,6 @@ def _encode_client_port(
     hosts: Iterable[str],
 ) -> Message:
     """Return the arguments of ``Server`` for a client port. A mistake must fail before a running member stops."""
-
     with suppress(TransportError):  # A running member needs no DNS, and a new one repeats the check.
         split_address(checked_client_port(clients, tls, rights, insecure).address, "clients")
     port: Message = {"clients": clients, "insecure": insecure, "hosts": sorted(checked_hosts(hosts))}
@@ -273,7 +277,7 @@ def _encode_client_port(
 
 
 def _request(settings: Message, linger: float) -> Request:
-    # The locations are part of the key, because a deployment may put the new code into a new directory.
+    # Another ``key`` restarts the member. It covers the code's location, because a deployment may change only that.
     locations = [_location(name) for name in ("pyraft", settings["fsm"], *map(settings.get, PARTS)) if name]
     try:
         description = json.dumps([settings, locations], sort_keys=True)

@@ -1,4 +1,8 @@
-"""The supervisor's handle to the member's process."""
+"""The handle through which the supervisor of ``embed`` controls the member's process (member.py).
+
+The member sends a *report* after each step: its source files once it has loaded its code, its warnings once it serves,
+an empty message once it has paused, or an error.
+"""
 
 import os
 import socket

@@ -31,7 +31,7 @@ class InmemStore(LogStore, StableStore):
     def __init__(self) -> None:
         self._view = _View({}, 0, 0)
         self._values: dict[bytes, bytes] = {}
-        self._staged = self._committed = 0
+        self._staged = self._committed = 0  # The commit index for the next write, and the stored one.
 
     def first_index(self) -> int:
         return self._view.first

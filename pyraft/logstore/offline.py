@@ -1,7 +1,8 @@
 """Read-only access to the log and hard state of a stopped server.
 
 Opening an ``LMDBStore`` writes to the lock file, repairs files and removes leftovers. A tool that
-investigates a failure must leave the directory exactly as it is.
+investigates a failure must leave the directory exactly as it is. This module therefore reads the formats of
+``_lmdb/records.py`` itself, in which the store's own keys start with "p", and those of ``StableStore`` with "u".
 """
 
 import os
@@ -60,7 +61,7 @@ class StoppedStore(LogStore, StableStore):
         self.directory = str(self._directory.path)
         self.server_id = self._directory.server_id
         self._env: lmdb.Environment | None = None
-        self._content = LogContent(0, 0, (), 0, (), 1, 0)
+        self._content = LogContent(0, 0, (), 0, (), 1, 0)  # An empty log.
         self.configurations = self._content.configurations
         if self._directory.is_new:
             return

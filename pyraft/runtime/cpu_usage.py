@@ -1,5 +1,8 @@
 """Record the running user code, and measure how late a timer fires and what the process did meanwhile.
 
+Code that holds the GIL delays heartbeats, and Python does not reveal which thread held it. To name a likely cause,
+core/monitors/pauses.py waits through a ``Sampler``, which notes the CPU time of each thread and each ``UserCode.call``.
+
 The clocks are real, so only log lines may depend on them. The record of calls belongs to the whole process,
 as the GIL does: one server's state machine delays the other servers too.
 """
@@ -17,9 +20,9 @@ from typing import Any
 from .threads import Signal, in_thread_task
 
 _SECONDS_PER_THREAD = 0.004
-"""The process's CPU time between routine readings of all threads' clocks, per thread.
+"""Unless a timer is late, the threads' clocks are read only after the process has used this much CPU for each thread.
 
-This keeps their cost at a constant share, so an idle process hardly reads them.
+Reading them thus takes a constant share of the CPU time, and an idle process hardly reads them.
 """
 
 
@@ -145,7 +148,7 @@ class Sampler:
     def wait(self, signal: Signal, timeout: float) -> Sample:
         """Wait up to ``timeout`` seconds for ``signal``, and return the measurements."""
         before = {call: call.cpu() for call in _running.copy()}
-        # The counters carry over from the previous wait, because the process's clock is a sum over all threads.
+        # Reuse the readings from the previous wait, because each reading of the process's clock sums up all threads.
         cpu, collections, began_at = self._cpu, self._collections, time.monotonic()
         signal.wait(timeout)
         now, self._cpu, self._collections = time.monotonic(), time.process_time(), _full_collections()

@@ -4,6 +4,9 @@
 ``records``. ``LogContent`` is an immutable description of the entire log, including the *tail*: the newest
 entries, which are in the journal but not yet in the database. A reader uses one ``LogContent`` for the
 duration of a read, so later writes do not affect it.
+
+Entries are stored in *blocks*, under the index of each block's last entry. The *epoch* rises whenever the tail moves
+into the database, which invalidates the journal's records. A journal's *identity* is its random ID.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -305,10 +308,7 @@ def tail_blocks(content: LogContent, first: int) -> Iterator[Block]:
 def read_entries(blocks: Iterable[Block], first: int, last: int, max_bytes: int) -> list[Log]:
     """Return the entries from ``first`` to at most ``last`` that fit in ``max_bytes``.
 
-    The first entry is returned even if it exceeds ``max_bytes``.
-
-    Args:
-        blocks: The blocks to read from, in ascending order.
+    ``blocks`` must ascend. The first entry is returned even if it exceeds ``max_bytes``.
 
     Raises:
         LogNotFoundError: One of the entries is missing.

@@ -50,7 +50,6 @@ class Environment:
     """An open LMDB data file.
 
     Attributes:
-        env: The underlying ``lmdb.Environment``.
         logs: The handle of the database that holds the entries.
         stable: The handle of the database that holds the other values.
         writing: The lock to hold while writing to the data file or the journal.
@@ -148,11 +147,7 @@ class Environment:
             raise StorageError(self.unreadable)
 
     def check_writable(self) -> None:
-        """Check that writes are accepted. The caller must hold ``writing``.
-
-        Raises:
-            StorageError: The environment no longer accepts writes.
-        """
+        """Raise StorageError unless writes are accepted. The caller must hold ``writing``."""
         reason = self.unreadable or self.unwritable
         if reason is not None:
             raise (CorruptStoreError if self.has_lost_files else StorageError)(reason)
@@ -331,11 +326,7 @@ def space_for_tail(tail_bytes: int, page_bytes: int) -> int:
 
 
 def checked_map_size(map_size: int, limit: int | None) -> int:
-    """Validate both sizes, and return the initial size of the map.
-
-    Raises:
-        ConfigError: A size is too small.
-    """
+    """Return the initial size of the map, or raise ConfigError if a size is too small."""
     for name, size in (("map_size", map_size), ("max_map_size", limit)):
         if size is not None and size < MIN_MAP_SIZE:
             raise ConfigError(f"{name} must be at least {MIN_MAP_SIZE} bytes, got {size}")

@@ -23,17 +23,14 @@ _DISK_FULL_THRESHOLD = 16 * mmap.PAGESIZE
 
 
 def corrupt(file: Path, finding: object) -> CorruptStoreError:
-    """Return the error for a corrupt ``file``, with advice on how to recover."""
     return CorruptStoreError(f"{file} is corrupt: {finding}. {REJOIN}.")
 
 
 def read_error(file: Path, error: lmdb.Error) -> StorageError:
-    """Return the error for a failed read transaction."""
     return StorageError(f"cannot read {file}: {error}{errno_advice(_code(error))}")
 
 
 def write_error(file: Path, error: lmdb.Error | OSError, data_file: Path) -> StorageError:
-    """Return the error for a failed write to ``file``."""
     if isinstance(error, CORRUPT):
         return corrupt(data_file, error)
     if _is_disk_full(error, file.parent):
@@ -43,11 +40,7 @@ def write_error(file: Path, error: lmdb.Error | OSError, data_file: Path) -> Sto
 
 @contextmanager
 def open_errors(directory: StoreDirectory, map_size: int) -> Iterator[None]:
-    """Translate the errors raised while a store is being opened.
-
-    Raises:
-        StorageError, CorruptStoreError: The store could not be opened.
-    """
+    """Translate the errors raised while a store is being opened."""
     file = directory.data_file
     try:
         with disk_errors(f"cannot open {file}"):

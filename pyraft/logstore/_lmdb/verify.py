@@ -22,7 +22,7 @@ from ...errors import REJOIN, CorruptStoreError
 
 # Native sizes and alignment: pgno_t and size_t are 4 bytes on a 32-bit machine.
 _PAGE = struct.Struct("@NHHI")  # page number, pad, flags, lower and upper
-_META = struct.Struct("@IIPN" + 2 * "IHHNNNNN" + "NN")
+_META = struct.Struct("@IIPN" + 2 * "IHHNNNNN" + "NN")  # MDB_meta, with its two MDB_db records
 _P_META = 0x08
 _MAGIC = 0xBEEFC0DE
 _VERSION = 1  # LMDB 0.9, which is what lib_version=0 writes
