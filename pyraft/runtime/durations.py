@@ -38,7 +38,7 @@ _UNIT_NANOSECONDS = {
     for name in names.split()
 }
 _MAX_LENGTH = 100
-_PART = r"\s*([0-9]+(?:\.[0-9]*)?|\.[0-9]+)\s*([a-z\u00b5\u03bc]+)"
+_PART = r"\s*([0-9]+(?:\.[0-9]*)?|\.[0-9]+)\s*([a-z\u00b5\u03bc]+)"  # One number and its unit.
 
 
 def to_seconds(value: object) -> object:

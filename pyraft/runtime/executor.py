@@ -32,7 +32,6 @@ class DaemonExecutor(Executor):
         """Create the executor without starting a thread.
 
         Args:
-            runtime: The source of threads, locks and time.
             name: The prefix of the thread names.
             limit: The maximum number of threads. Further jobs wait in a queue.
             idle_seconds: How long an idle thread waits for a job before it exits.

@@ -45,7 +45,7 @@ class _UncachedIdentity:
 
 
 def _read_identity() -> int:
-    # uWSGI forks in C and runs no hooks. The PID alone is not enough, because a descendant may reuse it.
+    # A descendant may reuse the PID, and the count misses the forks of uWSGI, which runs no hooks. So use both.
     return _forks << 32 | os.getpid()
 
 
@@ -59,9 +59,10 @@ def _new_identity_cache() -> memoryview | _UncachedIdentity:
 
 
 process_identity = _new_identity_cache()
-"""Item 0 equals a ``ForkGuard``'s ``_identity`` only in the process that created the guard.
+"""Item 0 caches the number that identifies this process, on a memory page that Linux zeroes in a forked child.
 
-Reading it takes neither a system call nor a function call, so every command can afford the comparison.
+A ``ForkGuard`` keeps a copy of the number, so the two are equal only in the process that created the guard. Reading
+the item takes neither a system call nor a function call, so every command can afford the comparison.
 """
 
 

@@ -1,4 +1,4 @@
-"""Host name resolution that survives a DNS outage. This module is internal.
+"""Host name resolution that survives a DNS outage.
 
 DNS often fails together with the leader's machine, which is when everyone needs new connections. The last
 known addresses of a name therefore never expire. They may be stale, so the caller must check who responds.
@@ -20,7 +20,9 @@ _PATIENCE = 0.05
 _MAX_NAMES = 1024
 _BURST = 4
 _INTERVAL = 0.5
-"""Seconds between the lookups of a name after ``_BURST`` quick ones. A peer that is down is dialed far more often."""
+"""The rate limit of a name: ``_BURST`` lookups at once, then one per this many seconds. A peer that is down is dialed
+far more often than that.
+"""
 
 
 @dataclass
@@ -149,7 +151,8 @@ class Resolver:
             if not answers:
                 raise OSError("the name has no addresses")
             ips = [_ip_of(answer[4]) for answer in answers]
-            # Name servers shuffle their answers, and a caller that takes turns must not miss an address.
+            # Keep the known order: name servers shuffle their answers, and a caller that tries the addresses
+            # one after another must not miss any.
             kept = [ip for ip in name.addresses if ip in ips]
             name.addresses = tuple(dict.fromkeys(kept + ips))
         except ValueError as error:  # The name cannot be encoded for DNS.
@@ -168,7 +171,6 @@ class Resolver:
 
 
 def is_ip(host: str) -> bool:
-    """Return whether ``host`` is an IP address rather than a name."""
     try:
         ip_address(host)
     except ValueError:

@@ -62,7 +62,7 @@ class WakeupChain:
         """Create a chain with ``width`` lanes. ``hurry`` temporarily raises that number to ``WIDTH``."""
         self._waiters: deque[ChainWaiter] = deque()
         self._usual_width = self._width = width
-        self._free: deque[None] = deque([None] * width)
+        self._free: deque[None] = deque([None] * width)  # One item for each free lane.
         self._narrow_at = 0.0  # the value of ``moved`` at which the usual width is restored
         self._on_empty: deque[Callable[[], None]] = deque(maxlen=1)
         self._moved_at_poll = 0
@@ -150,7 +150,6 @@ class WakeupChain:
         return bool(self._waiters) or len(self._free) < self._width
 
     def _handle_empty(self) -> None:
-        """Handle an empty queue: restore the usual width if that is due, and run the scheduled callback."""
         if self.moved >= self._narrow_at:
             self._width = self._usual_width
         if not self._on_empty:

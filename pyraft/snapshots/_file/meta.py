@@ -48,7 +48,7 @@ REMEDY = (
     f"snapshot directory from a backup. {REJOIN}"
 )
 
-ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}-[0-9]{1,20}", re.ASCII)
+ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}-[0-9]{1,20}", re.ASCII)  # term-index-milliseconds
 
 
 def encode_meta(meta: SnapshotMeta, crc: int) -> bytes:
@@ -146,7 +146,6 @@ def _configuration(fields: Any) -> Configuration:
 
 
 def _encode_peers(configuration: Configuration) -> bytes:
-
     addresses = [server.address.encode() for server in configuration.voters]
     packed: bytes = msgpack.packb(addresses or None, use_bin_type=False)
     return packed
@@ -167,7 +166,6 @@ def _check_peers(data: bytes, configuration: Configuration) -> None:
 
 
 def _decode_peers(data: bytes) -> Configuration:
-
     try:
         addresses: Any = msgpack.unpackb(data, raw=True)
         texts = [address.decode() for address in addresses or ()]
@@ -245,7 +243,6 @@ def temporary_path(folder: Path) -> Path:
 
 
 def folders_in(root: Path) -> Sequence[str]:
-    """Return the sorted names of the subdirectories of ``root``."""
     with os.scandir(root) as entries:
         return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
 

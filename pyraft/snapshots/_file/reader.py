@@ -23,8 +23,6 @@ _EVICT_BYTES = 4 * 1024 * 1024
 
 
 class ExpectedFile:
-    """The expected size and CRC-64 of a state file."""
-
     def __init__(self, path: str, size: int, crc: int, remedy: str) -> None:
         self.path = path
         self._size = size
@@ -54,7 +52,6 @@ class ExpectedFile:
         return verify
 
     def crc_for(self, size: int) -> int | None:
-        """Return the CRC-64 if the file has ``size`` bytes, and otherwise None."""
         return self._crc if size == self._size else None
 
     def _corrupt(self, finding: str) -> CorruptStoreError:
@@ -64,8 +61,7 @@ class ExpectedFile:
 def check(file: io.FileIO, expected: ExpectedFile) -> None:
     """Verify all of ``file``, and rewind it.
 
-    This makes one pass over the file, one chunk at a time. From the page cache it verifies 3 GB per second,
-    or 200 MB per second without liblzma.
+    From the page cache, this verifies 3 GB per second, or 200 MB per second without liblzma.
 
     Raises:
         CorruptStoreError: The size or the checksum is wrong.
@@ -80,13 +76,11 @@ def check(file: io.FileIO, expected: ExpectedFile) -> None:
 def open_checked(file: io.FileIO, expected: ExpectedFile, *, evict: bool = False) -> BinaryIO:
     """Return a sequential stream that verifies ``file`` as it is read. Closing the stream closes ``file``.
 
-    The stream raises CorruptStoreError instead of returning the last bytes of a corrupt file.
-
     Args:
         evict: Whether to drop the data from the page cache once it is read. The copy that the caller makes
-            then reuses those pages, instead of displacing the pages of a state on disk.
+            then reuses those pages, instead of displacing those of an ``OnDiskFSM``.
     """
-    # A caller that makes a copy reads large chunks, which bypass a small buffer.
+    # With ``evict``, the caller is copying the file in large chunks, which bypass a small buffer.
     return io.BufferedReader(
         _CheckedFile(file, expected, evict), _SMALL_BUFFER_BYTES if evict else PIECE_BYTES
     )
