@@ -43,7 +43,6 @@ class RequestCounters:
         self._seconds: defaultdict[str, Histogram] = defaultdict(Histogram)
 
     def has_watchers(self) -> bool:
-        """Return whether any event stream is open."""
         return self.watchers > 0
 
     def add(self, route: str, code: int, seconds: float) -> None:
@@ -71,7 +70,6 @@ class RequestCounters:
 
 
 def single_value(metric: Metric, server: str, value: float) -> Any:
-    """Return a metric family with one sample, labeled with the server id."""
     metric_family = family(metric, ["server"])
     metric_family.add_metric([server], value)
     return metric_family

@@ -1,10 +1,11 @@
-"""The requests with which the core's ``Forwarder`` sends clients' proposals to the leader's gateway.
+"""Send the proposals of clients from a follower's gateway to the leader's gateway, and complete their futures.
 
-Unlike the commands of ``Raft.apply``, these proposals are validated and turned into entries by the leader, which
-responds with their encoded results.
+The base class ``Forwarder`` has the queue, the thread and the retries. This module supplies the requests. Unlike the
+commands of ``Raft.apply``, these proposals are validated and turned into entries by the leader, which responds with
+their encoded results.
 
-A request ends with its sender, its slot and its number, by which the leader recognizes a duplicate. Each slot
-carries one request at a time, so the leader needs to remember only the latest.
+A request may be delivered twice, so it ends with its sender, its number and its *slot*: the lowest integer that no
+other request in flight has. The leader recognizes a duplicate by remembering the latest number of each slot.
 """
 
 from collections.abc import Callable
@@ -29,22 +30,16 @@ _MAX_QUEUED_BYTES = 64 * 1024 * 1024
 
 
 class ProposalForwarder(Forwarder[PendingProposal]):
-    """A queue of proposals, which may wait for each other but never for those of another queue."""
+    """A queue of proposals for the leader. A gateway has several, so that slow proposals do not hold up keepalives."""
 
     def __init__(
         self, raft: Raft, name: str, execute_locally: Callable[[PendingProposal], None], max_batch: int = 512
     ) -> None:
-        """Create the queue.
-
-        Args:
-            execute_locally: A function that executes a proposal on this server, and queues it again if this
-                server is no longer the leader.
-            max_batch: The maximum number of proposals in one RPC.
-        """
+        """``execute_locally`` executes a proposal on this server, or queues it again if the server does not lead."""
         super().__init__(RaftInternals(raft).services, name, inf, _MAX_QUEUED_BYTES)
         self._raft = raft
         self._execute_locally = execute_locally
-        self._max_batch = max_batch
+        self._max_batch = max_batch  # Proposals in one RPC.
         self._number = 0  # of the latest request
         self._slots: dict[Batch[PendingProposal], int] = {}
         self._unserved_term = 0  # The term of the latest response, if its leader had no gateway.
@@ -62,7 +57,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
             if leader.id != self._node.id:
                 self._when_done(self._request(leader, batch), partial(self._on_response, batch))
                 continue
-            self._finish(batch, [])
+            self._finish(batch, [])  # This server has become the leader.
             self._back_off(term)  # The proposals may be queued again.
             for pending in batch.proposals:
                 self._execute_locally(pending)
