@@ -56,8 +56,8 @@ class MemberSocket:
             other: A further socket to serve, which the caller closes.
         """
         self._app = app = App(gateway.raft, gateway.fsm, gateway=gateway, insecure=True)
-        app._allows_following = False  # These clients have no credentials for the client ports.
-        app._allows_founding = True
+        app._allows_following = False  # Name no leader: these clients lack credentials for its client port.
+        app._allows_founding = True  # Serve ``pyraft init DIR --from FILE``.
         self._http = http_server(app, None)
         self._fork_guard = ForkGuard()
         self._path = os.path.join(directory, MEMBER_SOCKET)

@@ -15,16 +15,11 @@ _REVISION = re.compile(r"[0-9]{1,19}")
 
 
 class Tags(NamedTuple):
-    """The value of an ``If-Match`` or ``If-None-Match`` header.
+    """The value of an ``If-Match`` or ``If-None-Match`` header."""
 
-    Attributes:
-        revisions: The listed revisions, or None for ``*``, which matches any key that exists.
-    """
-
-    revisions: frozenset[int] | None
+    revisions: frozenset[int] | None  # None for ``*``, which matches any key that exists.
 
     def matches(self, revision: int) -> bool:
-        """Return whether a key with this revision matches."""
         return revision != 0 if self.revisions is None else revision in self.revisions
 
 
@@ -32,11 +27,6 @@ class Precondition:
     """The condition that a request places on the revision of its key."""
 
     def __init__(self, request: Request) -> None:
-        """Parse the request's headers.
-
-        Raises:
-            HttpError: If a header is malformed.
-        """
         self._match = _parse(request, "If-Match", allow_weak=False)
         self._none_match = _parse(request, "If-None-Match", allow_weak=True)
 
@@ -49,7 +39,6 @@ class Precondition:
         return allowed[0] if len(allowed) == 1 else None
 
     def passes_if_match(self, revision: int) -> bool:
-        """Return whether ``If-Match`` is absent or satisfied."""
         return self._match is None or self._match.matches(revision)
 
     def holds(self, revision: int) -> bool:

@@ -67,7 +67,7 @@ def wait_for[T](future: RaftFuture[T], seconds: float) -> Generator[Any, None, T
         TimeoutError: If the future is not done after ``seconds``.
     """
     waiting = future.__await__()
-    waiter = next(waiting, None)
+    waiter = next(waiting, None)  # The ``LoopWaiter`` that the future will wake, or None if it is done.
     if waiter is not None:
         loop = waiter.get_loop()
         deadlines = _by_loop.get(loop) or _new_deadlines(loop)

@@ -14,7 +14,6 @@ _accepted: set[int] = set()  # File descriptors, because asyncio does not expose
 
 
 def register_listener(listener: socket.socket) -> None:
-    """Register a listening socket to be closed in forked children."""
     _listening.add(listener)
 
 
@@ -27,7 +26,6 @@ def register_connection(descriptor: int) -> None:
 
 
 def unregister_connection(descriptor: int) -> None:
-    """Unregister a file descriptor that is about to be closed."""
     _accepted.discard(descriptor)
 
 

@@ -1,6 +1,7 @@
-"""Listings of any size, which are streamed from one point-in-time copy, and therefore show a single log index.
+"""Stream a listing of keys, queues, locks or dead letters of any size, from a copy that shows a single log index.
 
-The member keeps nothing between requests, so neither a load balancer nor a failover can split a listing.
+The member keeps nothing between requests, so neither a load balancer nor a failover can split a listing. The JSON
+routes send ``paced(joined(json_list(...)))``. /v1/read sends *frames*: several msgpack responses in one body.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ _turns: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValue
 
 
 async def paced(chunks: Iterator[bytes]) -> AsyncGenerator[bytes]:
-    """Yield ``chunks``, while all listings on this event loop together build at most one chunk per iteration.
+    """Yield ``chunks``, while all listings together build at most one chunk per iteration of the event loop.
 
     Sending to a fast client never waits, so the listings would otherwise hold up every other request. The first two
     chunks are exempt: a listing of one chunk then ends at once, and does not count among the running exports.
@@ -47,14 +48,13 @@ async def paced(chunks: Iterator[bytes]) -> AsyncGenerator[bytes]:
 
 
 def _next_iteration(loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
-    """Replace ``asyncio.sleep(0)``, which needs a task. A direct request has none."""
+    """Replace ``asyncio.sleep(0)``, which needs a task. A request that ``direct.py`` runs has none."""
     future: asyncio.Future[None] = loop.create_future()
     loop.call_soon(lambda: None if future.done() else future.set_result(None))
     return future
 
 
 def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small parts into chunks."""
     chunk = bytearray()
     for part in parts:
         chunk += part
@@ -65,7 +65,7 @@ def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def json_list(field: str, rows: Iterable[dict[str, Any]]) -> Iterator[bytes]:
-    """Yield the parts of a JSON object that has ``rows`` in its only field. No shorter prefix of it is valid JSON."""
+    """Yield the parts of a JSON object that has ``rows`` in its only field. If it is cut off, it is invalid JSON."""
     yield b'{"%b": [' % field.encode()
     for position, row in enumerate(rows):
         yield (b", " if position else b"") + json.dumps(row).encode()
@@ -118,7 +118,7 @@ def _key_rows(
 
 
 def _frames(index: int, rows: Iterable[tuple[int, Sequence[Any]]]) -> Iterator[bytes]:
-    """Yield ordinary responses of one page each. ``rows`` has each row after its size.
+    """Yield ordinary responses of one page each. ``rows`` has pairs of a row's size in bytes and the row.
 
     A fourth field marks every response but the last, so that a client notices a cut between two of them.
     """

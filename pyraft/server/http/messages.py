@@ -93,11 +93,6 @@ class MemoryBudget:
         self._remaining = max_bytes
 
     def reserve(self, count: int) -> None:
-        """Reserve ``count`` bytes.
-
-        Raises:
-            HttpError: If not enough of the budget remains.
-        """
         if count > self._remaining:
             raise HttpError(
                 503,
@@ -112,8 +107,6 @@ class MemoryBudget:
 
 @dataclass(slots=True)
 class Response:
-    """An HTTP response."""
-
     status: int
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
@@ -126,7 +119,6 @@ class Response:
 
 
 def json_response(status: int, value: Any, headers: Mapping[str, str] | None = None) -> Response:
-    """Return a response whose body is ``value`` as one line of JSON."""
     text = json.dumps(value) + "\n"
     return Response(status, text.encode(), {"content-type": "application/json", **(headers or {})})
 
@@ -136,18 +128,18 @@ CERTIFICATE_NAMES = "pyraft.names"
 
 
 class Request:
-    """An HTTP request whose body is read on demand.
+    """An HTTP request whose body is read on demand. The subclass ``DirectCycle`` has ``_whole_body`` from the start.
 
     Attributes:
         path, query: The decoded parts of the URL, which ``parse_url`` sets.
-        shared_reads: The refreshes of the requests that run together with this one, by their arguments.
+        shared_reads: The calls of ``Gateway.refresh`` that requests of one batch share, by their arguments.
     """
 
     version = "1.1"
     is_complete = False
     _root_path = ""
     _whole_body: bytes | None = None
-    _reserved = 0
+    _reserved = 0  # The bytes that this request has taken from the ``MemoryBudget``.
     _digests: _BodyDigests | None = None
 
     def __init__(self, scope: Scope, receive: Receive, budget: MemoryBudget) -> None:
@@ -185,11 +177,9 @@ class Request:
 
     @property
     def server_port(self) -> int | None:
-        """The port on which the request arrived, if it is known."""
         return self.server[1] if self.server else None
 
     async def receive(self) -> Mapping[str, Any]:
-        """Return the next ASGI message from the client."""
         return await self._receive()
 
     def try_respond(self, response: Response) -> bool:
@@ -303,9 +293,7 @@ class Request:
             pass
 
     async def drain(self) -> None:
-        """Read and discard the rest of the body for a limited time, so that a sending client sees the
-        response.
-        """
+        """Read and discard the rest of the body for a limited time, so that a sending client sees the response."""
         if self._whole_body is not None:
             return
         size = 0
@@ -321,7 +309,6 @@ class Request:
             pass
 
     def close(self) -> None:
-        """Return the request's memory to the budget."""
         if self._reserved:
             self._budget.release(self._reserved)
             self._reserved = 0
@@ -470,11 +457,6 @@ class _BodyDigests:
         self._hashes = {name: hashlib.new(name, usedforsecurity=False) for name in algorithms}
 
     def update(self, chunk: bytes, is_last: bool) -> None:
-        """Add the next chunk of the body.
-
-        Raises:
-            ValueError: If this is the last chunk and a checksum does not match.
-        """
         for running in self._hashes.values():
             running.update(chunk)
         for header, algorithm, digest in self._expected if is_last else ():

@@ -1,4 +1,7 @@
-"""Parse the token file. Each line stands alone, so that a mistake in one line cannot keep a revoked token alive."""
+"""Parse the token file of an ``AccessList``, whose lines have the form ``name rights sha256``.
+
+An invalid line is skipped. If it made the whole reload fail, a token that the same edit revoked would stay valid.
+"""
 
 import re
 from pathlib import Path

@@ -98,7 +98,6 @@ def check_headers(request: Request, *, is_conditional: bool) -> None:
 
 
 async def check_no_body(request: Request) -> None:
-    """Raise ``HttpError`` if the request has a body with any content."""
     if request.headers.get(b"content-length", b"0") == b"0" and b"transfer-encoding" not in request.headers:
         return
     if (await request.body()).strip() not in EMPTY_BODIES:

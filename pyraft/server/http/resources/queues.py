@@ -1,4 +1,7 @@
-"""The routes for queues, their dead letters, and the list of locks. Taking an item requires a session."""
+"""The routes for queues, their dead letters, and the list of locks. ``routes.py`` maps the paths to them.
+
+Taking an item from a queue requires a session, so it has no route here.
+"""
 
 from base64 import b64encode
 from collections.abc import Iterator
@@ -19,6 +22,7 @@ from ..reads import read_store, require_store
 async def list_queues(gateway: Gateway, request: Request, name: str) -> Response:
     prefix, after, limit = request.query.get("prefix", ""), request.query.get("after", ""), _limit(request)
     queues = await read_store(gateway, request, lambda store: StoreInternals(store).copy_queues(prefix))
+    # ``values`` starts at the given name, and appending a NUL gives the first possible name after ``after``.
     rows = ({"name": queue.name, **queue.size._asdict()} for queue in queues.values(after + "\0"))
     return _list_by_name("queues", rows, limit)
 
