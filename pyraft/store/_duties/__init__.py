@@ -1,5 +1,6 @@
-"""What the members do for ``Sessions`` by themselves, however they were started. ``duties`` assembles the parts.
+"""The background work of each member that has ``Sessions``, whether it runs as a ``Server`` or from ``Raft.open``.
 
-``requirements`` finds the features that a command needs, ``survey`` asks the members what they support, and
-``enabling`` appends the entries that enable a feature. ``vetting`` checks new members and restores.
+Start with ``duties``, which assembles the parts. Most of them make rolling upgrades safe: ``requirements`` finds the
+features that a command needs, ``survey`` asks the members what they support, and ``enabling`` appends the entries
+that enable a feature. ``vetting`` checks new members and restores.
 """
