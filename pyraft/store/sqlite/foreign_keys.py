@@ -1,7 +1,8 @@
 """The check of foreign keys at the end of a migration, which runs while they are not enforced.
 
-Commands wait while a table is read, so only the keys that the migration can have broken are checked. A failed check
-stops the member, so a change to these rules needs a cluster version.
+Commands wait while a table is read, so only the keys that the migration can have broken are checked. ``Writer`` passes
+each action that SQLite's authorizer reports to ``MigrationChanges.record``, and calls ``check_keys`` with the
+``suspect_keys`` at the end. A failed check stops the member, so a change to these rules needs a cluster version.
 """
 
 import sqlite3
@@ -23,7 +24,6 @@ class MigrationChanges:
     """What the statements of one migration may do, as SQLite's authorizer reports it. All names are in lowercase."""
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
-        """Start from the current schema."""
         self._old_tables = {name.lower() for name, _ in _definitions(cursor, "table")}
         self._unique_indexes = {name.lower() for (name,) in cursor.execute(_UNIQUE_INDEXES)}
         # REPLACE makes an insert or an update delete rows, which the authorizer does not report. It may be in a
@@ -38,7 +38,7 @@ class MigrationChanges:
         self._updated: defaultdict[str, set[str]] = defaultdict(set)
 
     def record(self, action: int, first: str, second: str, sql: str) -> None:
-        """Record a call of the authorizer for the statement ``sql``."""
+        """Record an action of ``sql``. ``first`` and ``second`` name its table, column or index."""
         match action:
             case sqlite3.SQLITE_INSERT:
                 self._inserted.add(first)
@@ -110,7 +110,7 @@ def check_keys(cursor: sqlite3.Cursor, suspects: dict[str, set[int]] | None) -> 
     for table, ids in [("", None)] if suspects is None else suspects.items():
         try:
             rows = cursor.execute("PRAGMA foreign_key_check" + (f"({quote(table)})" if table else ""))
-            broken = next((row for row in rows if ids is None or row[3] in ids), None)
+            broken = next((row for row in rows if ids is None or row[3] in ids), None)  # row[3]: key ID
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
                 raise

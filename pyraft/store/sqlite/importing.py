@@ -1,4 +1,9 @@
-"""Reading an application's own SQLite database, for a restore to import. Only SQLite may open the file."""
+"""Import an application's own SQLite database as the state of a ``SqliteFSM``.
+
+The source of ``Raft.restore`` or ``pyraft restore`` may be a database instead of a backup. This module makes a
+consistent copy of it, records the class version in the copy, and warns of broken foreign keys. The restore then loads
+the copy as a snapshot. Only SQLite may open the original, because closing a file drops the process's locks on it.
+"""
 
 import errno
 import os
@@ -21,7 +26,7 @@ from .database import CHUNK_BYTES
 from .keys import has_keys
 from .writer import METADATA
 
-_FORMAT_OFFSET = 18
+_FORMAT_OFFSET = 18  # The two bytes of the header that say whether the database uses a write-ahead log.
 _WITHOUT_WAL, _WITH_WAL = b"\1\1", b"\2\2"
 _PAGES_PER_STEP = 1024
 _INSTRUCTIONS_PER_STEP = 100_000
@@ -77,8 +82,8 @@ def open_database(
             _warn_of_broken_keys(warn, check, copy)
 
         if path is None and not needs_version and can_rewind(source):
-            # SQLite cannot read a stream. This copy is gone before the restore needs space, and is optional.
-            # The restore reports whatever is wrong with the file.
+            # Restore the stream itself. SQLite cannot read a stream, so inspect a copy, which is gone before the
+            # restore needs space. Ignore a failure, because the restore reports whatever is wrong with the file.
             with suppress(Exception), ExitStack() as rewind:
                 rewind.callback(source.seek, source.tell())
                 copy_database(source, directory, check, inspect).close()
@@ -173,7 +178,7 @@ def copy_database(
             with NamedTemporaryFile(dir=directory, prefix="import-") as named:
                 copy = undo.enter_context(open(named.name, "rb+"))
                 target = connections.enter_context(closing(sqlite3.Connection(named.name)))
-                # This one reads nothing before the copy is complete, so it adopts the copy's text encoding.
+                # This connection reads nothing before the copy is complete, so it adopts the copy's text encoding.
                 finished = connections.enter_context(closing(sqlite3.Connection(named.name)))
                 target.executescript(_NO_JOURNAL)
             if isinstance(source, Path):
@@ -205,9 +210,8 @@ def _spool(source: BinaryIO, copy: BinaryIO, check: Callable[[], None]) -> None:
     while chunk := source.read(CHUNK_BYTES):
         copy.write(chunk)
         check()
-    if copy.tell() % (
-        page_bytes if page_bytes > 1 else 65536
-    ):  # A write would fill the last page with zeros.
+    # A write would fill a partial last page with zeros. In the header, 1 stands for a page size of 65536.
+    if copy.tell() % (page_bytes if page_bytes > 1 else 65536):
         raise sqlite3.DatabaseError("it is truncated")
     copy.flush()
     copy.seek(0)

@@ -1,4 +1,8 @@
-"""Find state that a ``SqliteFSM`` keeps outside its database. A member that restarts would lose it, and diverge."""
+"""Find state that a ``SqliteFSM`` keeps outside its database. A member that restarts would lose it, and diverge.
+
+``SqliteFSM`` refuses to open if anything is found that ``__transient__`` does not list. Attributes are found by the
+static analysis in domain/writes.py, where a *place* is an attribute of ``self`` or, if it has an owner, of a class.
+"""
 
 import sqlite3
 from collections.abc import Iterator
@@ -35,6 +39,6 @@ def other_objects(cursor: sqlite3.Cursor) -> Iterator[tuple[str, str, str]]:
     """Yield the database, the kind and the definition of everything in the temporary and attached databases."""
     # Query only listed databases. Querying an unused ``temp`` would create it, and later transactions would lock it.
     for _, database, _ in cursor.execute("PRAGMA database_list").fetchall():
-        if database not in ("main", "_pyraft"):
+        if database not in ("main", "_pyraft"):  # ``Writer`` attaches the latter for its own use.
             rows = cursor.execute(f"SELECT type, sql FROM {quote(database)}.sqlite_master ORDER BY name")  # noqa: S608
             yield from ((database, kind, sql) for kind, sql in rows.fetchall())
