@@ -1,5 +1,8 @@
 """Decides from the contents of their disks whether a set of servers can elect a leader.
 
+Episodes call ``can_elect`` to decide whether the servers that a fault has spared must have a leader. ``seen`` is what
+the checkers have observed of one server.
+
 A majority of the committed configuration is neither necessary nor sufficient, because each candidate uses the
 latest configuration in its own log (dissertation §4.1).
 """
@@ -17,10 +20,7 @@ def can_elect(servers: Mapping[str, ObservedServer]) -> bool:
 
 
 def _must_campaign(id: str, seen: ObservedServer) -> bool:
-    """Return whether the server must campaign.
-
-    That includes a demoted voter, until it knows that its demotion is committed (§4.2.2).
-    """
+    # A demoted voter must campaign too, until it knows that its demotion is committed (§4.2.2).
     disk = seen.disk
     was_voter = disk.members_index > seen.commit and disk.previous_members.is_voter(id)
     return seen.hard_state.catch_up is None and (disk.members.is_voter(id) or was_voter)
@@ -33,12 +33,13 @@ def _would_win(candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
     votes = sum(
         _would_vote(servers[voter.id], last, is_voter)
         for voter in voters
-        if voter.id in servers and (len(voters) == 2 or not _screens(voter.id, candidate, servers))
+        if voter.id in servers and (len(voters) == 2 or not _vote_guard_applies(voter.id, candidate, servers))
     )
     return 2 * votes > len(voters)
 
 
-def _screens(id: str, candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
+def _vote_guard_applies(id: str, candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
+    """Return whether the empty or superseded voter ``id`` votes for ``candidate`` only if there is no third voter."""
     voter, last = servers[id], _last_position(servers[candidate])
     return is_superseded(id, voter.generations, servers[candidate].generations) or voter.screens(
         id, candidate, last.term, last.index

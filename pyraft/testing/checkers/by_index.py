@@ -1,4 +1,7 @@
-"""A list by log index that does not store the indexes which a user restore skips."""
+"""A list by log index, in which the checkers keep their copies of the logs.
+
+A user restore may move the log far ahead, as from index 7 to 2**40. The list does not store the skipped indexes.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator

@@ -5,9 +5,7 @@ never reached, so that the fault mix can be tuned until that list is empty. This
 ``InvariantChecker`` and its checkers pass events to it.
 
 The situation names are the keys of the public ``RunResult.coverage``, so their spelling is fixed.
-``SITUATIONS`` explains each of them.
-
-The docstring of invariants.py lists the invariants that are checked during a run.
+``SITUATIONS`` explains each of them. ``seen`` is what the checkers have observed of one server (state.py).
 """
 
 from ...core.rules.election import HardState, majority
@@ -240,11 +238,6 @@ class Coverage(dict[str, int]):
     """The number of times that each situation was reached. Situations that were never reached are absent."""
 
     def reached(self, situation: str) -> None:
-        """Count one occurrence of ``situation``.
-
-        Raises:
-            ConfigError: If the name is in neither ``SITUATIONS`` nor ``WINDOWS``.
-        """
         if situation not in SITUATIONS and situation not in WINDOWS:
             raise ConfigError(f"unknown situation {situation!r}: add it to SITUATIONS with a description")
         self[situation] = self.get(situation, 0) + 1
@@ -263,11 +256,7 @@ class _Link:
 
 
 class CoverageObserver:
-    """Recognizes situations in simulation events and counts them.
-
-    Attributes:
-        coverage: The counts for the run so far.
-    """
+    """Recognizes situations in simulation events, and counts them in ``coverage``."""
 
     def __init__(self, checker: Observations, cluster: ClusterView) -> None:
         self.coverage = Coverage()
@@ -280,7 +269,6 @@ class CoverageObserver:
         self._crashing: tuple[ObservedServer, int, str] | None = None  # Server, step count and crash window.
 
     def reached(self, situation: str) -> None:
-        """Count one occurrence of ``situation``."""
         self.coverage.reached(situation)
 
     # -- roles -----------------------------------------------------------------------------------
@@ -288,11 +276,7 @@ class CoverageObserver:
     def role_changed(
         self, server: SimServer, seen: ObservedServer, after: RaftState, seconds_without_quorum: float
     ) -> None:
-        """Record a role change.
-
-        Args:
-            seconds_without_quorum: For a leader, the time since it last had responses from a quorum.
-        """
+        """Record a change from ``seen.role`` to ``after``. Guess from the timing why a leader has stepped down."""
         if seen.role is RaftState.LEADER and after is RaftState.FOLLOWER:
             config = self._cluster.config
             if seen.published_hard_state.term > seen.last_led_term:
@@ -301,8 +285,7 @@ class CoverageObserver:
                 self.reached("leader stepped down: slow write")
             elif seconds_without_quorum > config.leader_lease_timeout * 0.8:
                 self.reached("leader stepped down: lease")
-            # A request with a higher term made the leader step down, and it adopts that term only as a
-            # follower.
+            # A request with a higher term made the leader step down, and it adopts that term only as a follower.
             else:
                 self.reached("leader stepped down: higher term")
         elif seen.role is RaftState.CANDIDATE and after is RaftState.FOLLOWER:
@@ -360,7 +343,6 @@ class CoverageObserver:
     # -- messages --------------------------------------------------------------------------------
 
     def request_sent(self, src: str, dst: str, seen: ObservedServer, request: AnyRequest) -> None:
-        """Record an outgoing request."""
         if isinstance(request, InstallSnapshotRequest):
             self.reached("snapshot sent")
         elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest):
@@ -474,7 +456,6 @@ class CoverageObserver:
     # -- crashes and shutdowns -------------------------------------------------------------------
 
     def crashing(self, server: SimServer, seen: ObservedServer) -> None:
-        """Record that a process is about to crash."""
         if seen.role is RaftState.LEADER:
             self.reached("leader crashed")
         if server.disk.closing:
@@ -517,11 +498,7 @@ class CoverageObserver:
             self.reached("vote lost in a crash")
 
     def stopped_by_itself(self, failure: RaftError, has_diverged: bool) -> None:
-        """Record that a server stopped itself.
-
-        Args:
-            has_diverged: Whether the cluster committed other entries in place of the server's user restore.
-        """
+        """``has_diverged`` says that the cluster committed other entries in place of the server's user restore."""
         if isinstance(failure, FSMFailedError):
             self.reached("stopped by its FSM")
         elif isinstance(failure, StoreFullError):
@@ -570,7 +547,6 @@ class CoverageObserver:
                 return
 
     def applying(self, commit: int, index: int) -> None:
-        """Record that an FSM applied the entry at ``index``."""
         if commit - index == _FAR_BEHIND:
             self.reached("FSM far behind")
 

@@ -4,8 +4,6 @@
 sequential model produces every observed output. It uses the algorithm of Wing and Gong with Lowe's
 memoization. Keys are checked separately, because a history is linearizable if and only if the history of each
 key is (Herlihy and Wing 1990; Lowe 2017).
-
-The docstring of invariants.py lists the invariants that are checked during a run.
 """
 
 from collections.abc import Hashable, Iterable, Sequence
@@ -167,9 +165,9 @@ class _Search:
         """
         state: Any = self._model.initial()
         done = 0  # A bit mask of the linearized operations.
-        returned_left = self._must_return
+        returned_left = self._must_return  # An operation that never returned need not be linearized.
         tried: set[tuple[int, Any]] = set()
-        chosen: list[tuple[_Node, Any]] = []
+        chosen: list[tuple[_Node, Any]] = []  # The linearized calls, each with the state before it.
         entry = self._head.next
         while returned_left:
             self._budget -= 1
@@ -193,7 +191,7 @@ class _Search:
                         continue
                 entry = entry.next
                 continue
-            if not chosen:  # No operation is left to backtrack over.
+            if not chosen:  # A return was reached before its call was linearized, so backtrack if possible.
                 return False
             entry, state = chosen.pop()
             done &= ~(1 << entry.number)

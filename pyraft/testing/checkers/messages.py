@@ -1,4 +1,8 @@
-"""Passes every message to the checkers that depend on it."""
+"""Passes every message of a simulated cluster to the checkers that depend on it.
+
+``InvariantChecker`` calls ``MessageObserver`` as each message is sent. ``src`` and ``dst`` are addresses such as
+"n1:7000", and ``seen`` is what the checkers have observed of the sender (``ObservedServer`` in state.py).
+"""
 
 from typing import Protocol
 
@@ -35,7 +39,6 @@ class MessageObserver(Checker[_Checkers]):
     """
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """Record an outgoing request."""
         if is_size_probe(request):
             return
         server = self._server_at(src)
@@ -46,7 +49,6 @@ class MessageObserver(Checker[_Checkers]):
         self._checker.timing.tick()
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """Record an outgoing response."""
         self._checker.foreign_logs.response_sent(src, dst, request, response)
         if response.header == OTHER_CLUSTER:
             return

@@ -1,7 +1,8 @@
-"""Keeps the time for the checks that have deadlines.
+"""Keeps the time for the simulator's checks that have deadlines, such as that a waiting caller is woken promptly.
 
 Deadlines are measured in true virtual time, not by a server's own clock. Time in which a server could not
 act, for example because its threads were delayed, is "excused" and does not count toward a deadline.
+``tick`` adds up that time for each server. A thread is *held* while a fault or a slow operation keeps it from running.
 """
 
 import re
@@ -25,9 +26,10 @@ from .state import Checker, ClusterView, Instant, Observations
 
 _TICK = 0.05  # Virtual seconds between checks. Checks run only when a server sends a request.
 _SLOWEST_CLOCK = 0.9  # A lower bound on the rate of a simulated clock, relative to true time.
-_TRANSFER_COMMITS = 10  # A transfer also waits for two commit times before TimeoutNow, and eight after it.
+_TRANSFER_COMMITS = 10  # A transfer may wait as long as two commits before TimeoutNow, and eight after it.
 _MAX_TRANSFER_TIMEOUTS = 60  # Each of its two steps takes at most 30 election timeouts.
 
+# A server needs these threads to receive messages and act on them.
 _REQUIRED_THREADS = re.compile(r"-main$|-repl-|-beat-|^net-")
 
 
@@ -84,7 +86,7 @@ class Timekeeper(Checker[_Checkers]):
             responses.update({voter.id: self.instant(leader) for voter in voters})
 
     def request_sent(self, src: SimServer, dst: SimServer, request: AnyRequest) -> None:
-        """Record a request from ``src`` to ``dst``."""
+        """Track the leader's slowest commit, which extends the deadline of a leadership transfer."""
         if src.raft is not None and (leadership := src.raft._node.context.leadership) is not None:
             self._slowest_commit[src.id] = max(self._slowest_commit.get(src.id, 0.0), leadership.commit_s)
 
@@ -118,7 +120,6 @@ class Timekeeper(Checker[_Checkers]):
         self._checker.coverage_observer.tick(self._cluster.scheduler.is_holding)
         for server in self._cluster.servers.values():
             tasks = self._cluster.scheduler.tasks(server.group)
-            # A server needs these threads to receive messages and act on them.
             required = [
                 task
                 for task in tasks
@@ -183,6 +184,7 @@ class Timekeeper(Checker[_Checkers]):
         """
         before, counts = self._times_scheduled.get(server.id, {}), {}
         for task in tasks:
+            # A task has a slot while it is runnable.
             if task.slot >= 0 and (task.name.endswith("-main") or task.name.startswith("net-")):
                 counts[task.number] = task.times_scheduled
         self._times_scheduled[server.id] = counts

@@ -1,7 +1,9 @@
-"""Faults for corner cases that the other faults rarely reach.
+"""Faults for rarely reached corner cases: many readers, one-way partitions and crashes within very short windows.
 
-These include many concurrent readers, one-way partitions of any server, and crashes within very short
-windows.
+A *targeted* fault waits for a situation and then acts: its ``act`` runs repeatedly until the fault is healed, and
+``repair`` cleans up. ``script`` has the actions (targeted.py). Times are in virtual seconds.
+A crash *window* lies between two related durable writes. A crash *point*, such as "before sync", names one step.
+``disk.in_flight`` is the write that is not yet durable, and ``disk.closing`` lists the snapshots that are not.
 """
 
 import random
@@ -145,7 +147,7 @@ class CrashAtPoint(TargetedFault):
 
     @staticmethod
     def _fall_behind(script: FaultScript, server: SimServer) -> None:
-        """Make it likely that the server needs a snapshot, which takes it past the other points."""
+        """Make it likely that the server needs the leader's snapshot, whose installation reaches the crash point."""
         script.cut_off(server)
         script.sleep(0.3)
         script.reconnect()

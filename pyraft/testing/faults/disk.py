@@ -1,4 +1,4 @@
-"""Disk faults: slow, full, lost and corrupt disks, and disks that do not honor fsync."""
+"""Simulated disk faults: slow, full, lost and corrupt disks, and disks that do not honor fsync."""
 
 import random
 from io import BytesIO
@@ -70,10 +70,11 @@ class LostDisk(Fault):
     name = "lost disk"
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._earlier: dict[str, tuple[DiskImage, ObservedServer]] = {}
+        self._earlier: dict[str, tuple[DiskImage, ObservedServer]] = {}  # Each server's replaced disk.
 
     def _replace(self, cluster: SimCluster, server: SimServer) -> None:
-        # Two directories that have both founded the cluster cannot be told apart.
+        # Return to the earlier disk only if the current one was admitted. Without a generation, pyraft cannot tell
+        # two disks of a founder apart.
         if server.id in self._earlier and server.id in cluster.checker.seen(server.id).generations:
             self._earlier[server.id] = cluster._swap_disk(server, self._earlier[server.id])
         else:

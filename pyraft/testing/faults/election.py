@@ -1,4 +1,8 @@
-"""Targeted faults around elections: delayed votes, and reads sent to a new or a former leader."""
+"""Targeted faults around elections: delayed votes, and reads sent to a new or a former leader.
+
+A *targeted* fault waits for a situation and then acts: its ``act`` runs repeatedly until the fault is healed, and
+``repair`` cleans up. ``script`` has the actions (targeted.py). Times are in virtual seconds.
+"""
 
 import random
 
@@ -45,7 +49,7 @@ class LateVotes(TargetedFault):
         held = [task for task in cluster.scheduler.tasks(group) if "-vote-" in task.name]
         script.record("delays the votes for", candidate.id, campaign_term, len(held))
         script.hold(lambda task: task in held)
-        script.let_win(candidate, others)
+        script.let_win(candidate, others)  # Only the candidate's links remain.
         if script.wait(lambda: _is_campaigning(candidate, campaign_term), 4.0, min_wait=1e-4):
             script.cut_off(candidate)
         script.release()
@@ -62,7 +66,7 @@ def _hold_votes_across_rival(script: FaultScript, leader: SimServer) -> None:
     """
     cluster = script.cluster
     others, led_term = _others(cluster, leader), _term(leader)
-    script.let_win(leader, voters=[])
+    script.let_win(leader, voters=[])  # Cut all links, so that the barrier stays on the leader alone.
     spawn_call(cluster, "fault-barrier", leader, ApiCallKind.BARRIER, lambda raft: raft.barrier())
     script.wait(lambda: not leads(leader), _ELECTION_SECONDS)
     candidate = leader
@@ -82,7 +86,7 @@ def _hold_votes_across_rival(script: FaultScript, leader: SimServer) -> None:
 
 
 def _first_supporter(candidate: SimServer, voters: list[SimServer], after_term: int) -> SimServer | None:
-    """Return a server that has voted for ``candidate``, if that is campaigning in a term above ``after_term``."""
+    """Return a server that has voted for ``candidate``, if ``candidate`` is campaigning above ``after_term``."""
     if not _is_campaigning(candidate, after_term):
         return None
     for voter in voters:

@@ -1,4 +1,7 @@
-"""Faults in which an operator adds a server whose log does not belong to this cluster."""
+"""Simulated faults in which an operator adds a server whose log does not belong to this cluster.
+
+The foreign log has the same indexes and terms as the cluster's log, so Raft's own consistency check cannot expose it.
+"""
 
 import random
 from functools import partial
@@ -40,7 +43,7 @@ class _ForeignLog(Fault):
             self._foreign_server = cluster.add_server()
         server = self._foreign_server
         if self._pending_adds or not cluster.checker.voter_sets.is_forgotten(server.id):
-            return  # The server may have joined with an empty disk, so the cluster may depend on its data.
+            return  # After an earlier injection, it may have joined with an empty disk and now be needed.
         logs = self.log_for(server, committed[1 : rng.randint(_MIN_ENTRIES, len(committed) - 1) + 1], rng)
         if logs is None:
             return
@@ -121,7 +124,7 @@ class DifferingEntry(_ForeignLog):
     name = "differing entry"
 
     def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
-        # Stop at a power-of-two index, where every server retains the log checksum even after compaction.
+        # Alter an entry up to a power-of-two index, where every server keeps the log checksum even after compaction.
         end = 1 << len(committed).bit_length() - 1
         commands = [log for log in committed[:end] if log.type is LogType.COMMAND and log.data]
         if not commands:

@@ -1,8 +1,8 @@
-"""Targeted faults for lease reads: a new leader is elected as early as possible, and the old leader receives
-reads.
+"""Targeted faults for lease reads: a new leader is elected as early as possible, and the old leader receives reads.
 
-Each fault tries a different way to bypass the voters' lease grants: a restart, a suspended machine, a forced
-campaign, a delayed TimeoutNow request, or drifting clocks.
+A voter's *lease grant* is its promise not to elect another leader for a while. Each fault tries a different way to
+bypass the grants: a restart, a suspended machine, a forced campaign, a delayed TimeoutNow request, or drifting clocks.
+A fault's ``act`` runs repeatedly until the fault is healed, and ``script`` has the actions (targeted.py).
 
 Saved scenarios and traces refer to a fault by its name, so the names are fixed. In them, "stand" means to
 campaign, "ask" means to send reads, and a "promise" is a lease grant.
@@ -104,8 +104,7 @@ class SleepingLeader(LeaseFault):
         _spawn_reads(cluster, old_leader, self.name, 2)
         script.sleep(0.001)
         if old_leader.is_frozen:
-            # Use the clock value saved when the server froze, because another fault may have thawed it
-            # briefly.
+            # Use the clock value saved when the server froze, because another fault may have thawed it briefly.
             old_leader.clock.sleep(old_leader.frozen_clock)
             cluster.thaw(old_leader)
         script.sleep(rng.choice([0.05, 0.5]))
@@ -287,7 +286,6 @@ def _disconnect_from_leader(script: FaultScript, leader: SimServer, *servers: Si
 
 
 def _spawn_campaign(cluster: SimCluster, server: SimServer, name: str) -> None:
-    """Call ``campaign`` on ``server`` in a new task, which the final check waits for."""
     spawn_call(cluster, name, server, ApiCallKind.CAMPAIGN, _campaign)
 
 

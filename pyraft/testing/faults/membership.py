@@ -2,7 +2,8 @@
 
 Each injection of a ``RequestFault`` starts threads that send requests until the fault is healed. The targeted
 faults in this module send requests to a deposed leader, or demote voters and then partition the leader
-together with the non-voters.
+together with the non-voters. Their ``act`` runs repeatedly, and ``script`` has the actions (targeted.py).
+``CutWithChange._change`` asks the leader to demote a server if it is a voter, and to promote it otherwise.
 """
 
 import random
@@ -108,8 +109,6 @@ class Churn(RequestFault):
         action = rng.choices([action for _, action in actions], [weight for weight, _ in actions])[0]
         action(cluster, members, rng)
 
-    # Operator actions
-
     def _add_new(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
         self._add(cluster, cluster.add_server(), rng)
 
@@ -196,7 +195,7 @@ class Churn(RequestFault):
         self, cluster: SimCluster, members: Configuration, rng: random.Random
     ) -> None:
         chosen = rng.choice(members.servers)
-        stale = rng.choice([1, 1 << 40])
+        stale = rng.choice([1, 1 << 40])  # an outdated or impossible prev_index
         changes: list[tuple[Callable[[Raft, int, float], Any], int | None]] = [
             (lambda raft, prev_index, timeout: raft.remove_server("nobody", prev_index, timeout), None),
             (lambda raft, prev_index, timeout: raft.demote_voter("nobody", prev_index, timeout), None),
@@ -382,9 +381,7 @@ class VerifyStates(RequestFault):
 
 
 class AskAtThaw(ThawAtCommit):
-    """The leader freezes until a new leader has committed an entry, and receives reads just before it
-    resumes.
-    """
+    """The leader freezes until a new leader has committed an entry, and receives reads just before it resumes."""
 
     name = "ask at thaw"
 
@@ -394,8 +391,7 @@ class AskAtThaw(ThawAtCommit):
         if old_leader.is_frozen or raft is None or not leads(old_leader):
             return
         term = raft.term
-        # Responses that are in flight during the freeze may confirm this request, but must not confirm later
-        # ones.
+        # Responses that are in flight during the freeze may confirm this request, but must not confirm later ones.
         spawn_call(cluster, self.name, old_leader, ApiCallKind.VERIFY, _verify)
         script.sleep(rng.choice([0.0, 0.001, 0.002]))
         cluster.freeze(old_leader)
@@ -445,7 +441,6 @@ def _read(raft: Raft) -> Any:
 
 
 def _promote_nonvoters(script: FaultScript) -> None:
-    """Try to promote every non-voting member back to voter."""
     cluster = script.cluster
     for server in list(cluster.servers.values()):
         leader = _wait_for_leader(script)

@@ -10,8 +10,6 @@ from ..sim_kv import CommandRefused
 from .base import Fault, _RunFlag, any_server
 lazy from ..cluster import SimCluster, SimServer
 
-# Processes and machines
-
 
 class Crash(Fault):
     """A server's process is killed or its machine loses power. The server is restarted later."""
@@ -146,8 +144,6 @@ class StarveThreads(Fault):
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         cluster.scheduler.unhold(self)
 
-
-# Clocks and state machines
 
 MAX_DRIFT = 0.1
 """The largest deviation of a clock's rate that lease reads allow for."""

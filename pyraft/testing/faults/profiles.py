@@ -3,6 +3,9 @@
 Nearly all bugs require commands to be in flight while something else happens, so a cluster that is down most
 of the time reveals few of them. A *profile* is a mix of faults with a common theme, and with rates that let
 the cluster make progress between injections. Two of the profiles include every fault in ``KINDS``.
+
+``draw_scenario`` calls ``draw_faults``, and then each other ``draw_*`` function with a random stream of its own, so
+that a change to one function leaves the other draws of a seed alone. A fault's arguments are ``(every, lasting)``.
 """
 
 import random
@@ -293,7 +296,6 @@ PROFILES: dict[str, Profile] = {
     "everything, rarely": Profile(KINDS, every=(20.0, 40.0), lasting=(0.3, 1.0, 3.0), share=0.6),
     "everything, often": Profile(KINDS, every=(5.0, 10.0), lasting=(0.1, 0.5, 1.0), share=0.5),
 }
-"""The profiles, by name."""
 
 _EXTRA_FAULT_PROBABILITY = 0.3  # probability of adding a fault from outside the profile
 _QUORUM_LOSS_PROBABILITY = 0.05  # probability that the cluster periodically suffers a permanent quorum loss
@@ -302,7 +304,7 @@ _FOREIGN_LOG_PROBABILITY = 0.1  # probability that servers with foreign logs are
 _LEASE_PROBABILITY = 0.15  # probability that leaders serve lease reads
 _DRIFTING_LEASE_PROBABILITY = 0.15  # probability that they do so under DriftingLease instead
 _CORNER_CASE_PROBABILITY = 0.3  # probability of adding one of CORNER_CASES
-_VERIFY_PROBABILITY = 0.3
+_VERIFY_PROBABILITY = 0.3  # probability that operators verify the state
 _CAREFUL_CHURN_PROBABILITY = 0.5  # probability that the members change in a run that loses disks
 _EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults (halved for LateOrders)
 _SLOW_CALLERS_PROBABILITY = 0.25  # probability that leaders wait for slow callers
@@ -350,7 +352,7 @@ def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
 
 
 def draw_standalone_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
-    """Draw standalone faults to add to ``chosen``. This is a separate draw, so it does not affect ``chosen``.
+    """Draw standalone faults to add to ``chosen``.
 
     Faults that replace state or disks are not combined with each other or with membership changes. A user
     restore counts as replacing a disk: a server whose restore was never committed has diverged and needs a
@@ -397,7 +399,7 @@ def draw_corner_case(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
 
 
 def draw_extra_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
-    """Draw each of the remaining faults independently, so that the other draws for a seed are unaffected."""
+    """Draw each of the remaining standalone faults independently, to add to ``chosen``."""
     every, lasting = rng.choice([0.5, 2.0]), rng.choice([2.0, 5.0])
     adds_thaw, adds_crash = rng.random() < _EXTRA_DRAW_PROBABILITY, rng.random() < _EXTRA_DRAW_PROBABILITY
     has_standalone = _has(chosen, LostMajority, restore.Restores, OtherClustersDisk, DifferingEntry)
@@ -423,9 +425,7 @@ def _has(faults: list[Fault], *kinds: type[Fault]) -> bool:
 
 def _draw(rng: random.Random, kind: type[Fault], mix: Profile) -> Fault:
     every, lasting = rng.choice(mix.every), rng.choice(mix.lasting)
-    if kind in (
-        process.CrashAll,
-        process.FreezeAll,
-    ):  # inject these rarely, or the cluster would never make progress
+    # Inject these rarely, or the cluster would never make progress.
+    if kind in (process.CrashAll, process.FreezeAll):
         every, lasting = 4 * every, min(lasting, 1.0)
     return kind(every, lasting)

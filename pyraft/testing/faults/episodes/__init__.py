@@ -23,13 +23,14 @@ class Episodes(Fault):
     name = "episodes"
     goes_alone = True
     _running_in: SimCluster | None = None
-    _script: Script | None = None
+    _script: Script | None = None  # None selects a random script for each episode.
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._stage = Stage(cluster)
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         self._running_in = cluster
+        # Deadlines can be tight unless threads are preempted between lines.
         cluster.checker.timing.is_strict = cluster.scheduler.lines is None
         run_random_script(self._stage, rng, self._script)
         self._stage.bring_all_back()

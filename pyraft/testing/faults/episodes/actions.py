@@ -1,6 +1,7 @@
-"""Requests that an episode sends to the cluster.
+"""Requests that an episode, a scripted fault in the simulator, sends to the cluster through its ``Stage`` (stage.py).
 
-An ``Action`` does not wait for the response. It returns the server that the request affects most.
+An ``Action`` does not wait for the response. It returns the server that the request affects most, which the script
+may then crash.
 """
 
 from collections.abc import Callable
@@ -83,30 +84,25 @@ def transfer_leadership(stage: Stage, leader: SimServer, rng: Random) -> SimServ
 
 
 def transfer_to(stage: Stage, leader: SimServer, target: SimServer) -> None:
-    """Transfer leadership to ``target``."""
     stage.call(leader, ApiCallKind.TRANSFER, lambda raft: raft.leadership_transfer(target.id), target.id)
 
 
 def submit(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """Submit a few commands to the leader."""
     stage.command(leader, rng.choice([1, 3, 12]))
     return _any_member(stage, leader, rng)
 
 
 def take_snapshot(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """Request a snapshot on a random member."""
     server = _any_member(stage, leader, rng)
     request_snapshot(stage, server)
     return server
 
 
 def request_snapshot(stage: Stage, server: SimServer) -> None:
-    """Request a snapshot of everything that ``server`` has applied."""
     stage.call(server, ApiCallKind.SNAPSHOT, lambda raft: raft.snapshot())
 
 
 def read(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
-    """Send read index and leader verification requests to a random member and to the leader."""
     server = _any_member(stage, leader, rng)
     request_reads(stage, server)
     request_reads(stage, leader)

@@ -1,4 +1,9 @@
-"""The episode in which leadership changes while a voter is recovering from the loss of its disk."""
+"""The simulator's episode in which leadership changes while a voter is recovering from the loss of its disk.
+
+That voter, the *victim*, may have acknowledged entries that it no longer has. The checkers fail the run if it helps to
+elect a leader without them. Two rules protect those entries: the victim's admission, and its catch-up target.
+``_skips_admission`` turns off the first rule to test the second alone. ``stage`` has the disruptions (stage.py).
+"""
 
 from functools import partial
 from random import Random
@@ -28,19 +33,19 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
     if not others or not cluster.checker.can_lose_disk() or (is_joining and _has_stale_voter(stage)):
         return
     victim = others.pop(rng.randrange(len(others)))
-    is_known = any(victim.id in cluster.checker.seen(id).generations for id in cluster.servers)
-    if is_known and any(each._skips_admission for each in cluster.servers.values() if each is not victim):
+    was_admitted = any(victim.id in cluster.checker.seen(id).generations for id in cluster.servers)
+    if was_admitted and any(each._skips_admission for each in cluster.servers.values() if each is not victim):
         return  # such a leader admits nobody, so the victim's generation would stay superseded
     if others and rng.random() < 0.3 and not _leave_behind(stage, leader, rng.choice(others)):
-        return  # a joining server cannot know which uncommitted entries it has acknowledged
-    is_lost_first = not is_joining and rng.random() < 0.25
-    gets_snapshot = not is_joining and not is_lost_first and rng.random() < 0.5
+        return  # the entries are uncommitted, and a joining server cannot know that it has acknowledged them
+    loses_leader_first = not is_joining and rng.random() < 0.25
+    gets_snapshot = not is_joining and not loses_leader_first and rng.random() < 0.5
     if gets_snapshot:
         _send_outdated_snapshot(stage, leader, victim)
     cluster.wipe(victim, joining=is_joining)
     # Under hashicorp/raft, or a transport without application requests, only the catch-up target protects.
-    victim._skips_admission = not is_known and cluster.scheduler.random("admissions").random() < 0.7
-    if is_lost_first:
+    victim._skips_admission = not was_admitted and cluster.scheduler.random("admissions").random() < 0.7
+    if loses_leader_first:
         stage.take_down(leader, rng.choice(TOTAL_OUTAGES))
         cluster.revive(victim)
     else:
@@ -61,7 +66,7 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
         lambda: cluster.checker.last_term > term or cluster.current_leader() in stage.healthy(),
         _CAMPAIGN_WAIT * cluster.config.election_timeout,
     )
-    if is_lost_first and victim._skips_admission:
+    if loses_leader_first and victim._skips_admission:
         stage.checks.check_discovery_waits(victim, leader)
     stage.release()
     settled = partial(_past_discovery, stage)
@@ -70,7 +75,7 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
 
 
 def _has_stale_voter(stage: Stage) -> bool:
-    """Return whether a former member still considers itself a voter. The vote guard cannot rule it out."""
+    """Return whether a former member still considers itself a voter, and so might get a joining server's vote."""
     checker = stage.cluster.checker
     return any(
         checker.seen(id).disk.members.is_voter(id) and not checker.members.is_voter(id)
@@ -109,12 +114,12 @@ def _stall_catch_up(stage: Stage, leader: SimServer, victim: SimServer, rng: Ran
         stage.sleep(0.005)
     cluster.revive(victim)
     seen = cluster.checker.seen(victim.id)
-    stages = [
+    milestones = [
         lambda: seen.hard_state.term > 0,
         lambda: seen.hard_state.catch_up is not None,
         lambda: len(seen.logs) > 1,
     ]
-    stage.wait(rng.choice(stages), cluster.config.election_timeout)
+    stage.wait(rng.choice(milestones), cluster.config.election_timeout)
     stage.hold_entries(only_to=victim)
 
 

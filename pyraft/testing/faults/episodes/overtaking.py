@@ -1,4 +1,8 @@
-"""The episode in which newer snapshots overtake older ones on a slow server."""
+"""The simulator's episode in which a slow follower receives newer snapshots while it still handles an older one.
+
+``stage`` has the disruptions (stage.py). ``spawn_sender`` makes the leader take a snapshot and send it, and
+``disk.closing`` lists the snapshots that the follower is making durable.
+"""
 
 import re
 from collections.abc import Callable
@@ -34,7 +38,7 @@ def overtaking(stage: Stage, leader: SimServer, rng: Random) -> None:
         stage.wait(lambda: slow.raft.applied_index > _snapshot_index(slow), _STEP_SECONDS)
         request_snapshot(stage, slow)
         stalls.suspend("-snap$", lambda: slow.disk.closing)
-    restore_at = rng.choice([0, 0, 1, None])
+    restore_at = rng.choice([0, 0, 1, None])  # the round in which to suspend the FSM's restore, if any
     for number in range(rng.choice([3, 4])):
         index = _leave_behind(stage, leader, slow)
         if index is None:
@@ -82,7 +86,6 @@ class _Stalls:
                 scheduler.hold(task, partial(is_, task))
 
     def resume_all(self, rng: Random) -> None:
-        """Resume the threads one at a time."""
         for task in rng.sample(self._tasks, len(self._tasks)):
             self._stage.sleep(rng.choice([0.0, 0.005]))
             self._stage.cluster.scheduler.unhold(task)

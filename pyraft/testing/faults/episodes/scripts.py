@@ -1,8 +1,8 @@
-"""The scripts that an episode can run.
+"""The scripts that an episode of the simulator can run. ``stage`` has the disruptions and the checks (stage.py).
 
 There are three groups: a server crashes between two writes and restarts immediately; a component is slow
 under load; or some servers are unavailable while the rest continue. Scripts do not clean up after themselves,
-because ``Episodes`` heals the cluster.
+because ``Episodes`` heals the cluster. ``clients_wait`` pauses the clients, whose commands would hide unfinished work.
 """
 
 from collections.abc import Callable
@@ -38,7 +38,7 @@ Script = Callable[[Stage, "SimServer", Random], None]
 
 
 _LEADER_WAIT = 6  # election timeouts to wait for a leader; the checker decides whether one is required
-_OUTAGES = (*Outage, Outage.WITHOUT_POWER, Outage.DEAF)
+_OUTAGES = (*Outage, Outage.WITHOUT_POWER, Outage.DEAF)  # those two are drawn twice as often
 
 
 def interruption(stage: Stage, leader: SimServer, rng: Random) -> None:

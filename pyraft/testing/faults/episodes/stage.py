@@ -1,4 +1,4 @@
-"""The disruptions that an episode can apply to a cluster and later undo."""
+"""``Stage``, through which the script of a simulated episode sends requests, disrupts the cluster and heals it."""
 
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
@@ -50,17 +50,13 @@ TOTAL_OUTAGES = (Outage.KILLED, Outage.WITHOUT_POWER, Outage.FROZEN, Outage.CUT_
 
 
 class Stage:
-    """A cluster and the set of its servers that are currently unavailable. Use only from the fault's thread.
-
-    Attributes:
-        checks: The liveness checks to run after a disruption.
-    """
+    """A cluster and the set of its servers that are currently unavailable. Use only from the fault's thread."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
-        self.checks = EpisodeChecks(cluster)
+        self.checks = EpisodeChecks(cluster)  # The liveness checks to run after a disruption.
         self._outages: dict[SimServer, Outage] = {}
-        # The latest request of each kind on each link.
+        # The latest request, by source, destination, type and whether it is a heartbeat.
         self._last_requests: dict[tuple[str, str, type, bool], Any] = {}
         cluster.network.watchers.append(self)
 
@@ -87,7 +83,6 @@ class Stage:
         return bool(condition()) or self.cluster.scheduler.wait_until(condition, self.cluster.now + seconds)
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for ``seconds`` of virtual time."""
         self.cluster.scheduler.sleep(seconds)
 
     # Requests that do not wait for the response
@@ -192,14 +187,13 @@ class Stage:
             if checker.restores.has_diverged(checker.seen(server.id).disk, checker.committed)
         ]
         self._sync_initial_configurations()
-        # Wipe these servers at the same time, because a wiped server waits for a response from every other
-        # voter.
+        # Wipe these servers at the same time, because a wiped server waits for a response from every other voter.
         for server in diverged:
             cluster.wipe(server)
             cluster.revive(server)
 
     def _sync_initial_configurations(self) -> None:
-        """Set each member's initial configuration to the committed one.
+        """Set the peers that each member asks in discovery to the committed configuration.
 
         Otherwise a server with a new disk would wait forever for a peer that has left the cluster.
         """
@@ -242,8 +236,7 @@ class Stage:
         if server in self._outages or not server.is_serving:
             return False
         self.take_down(server, Outage.CUT_OFF)
-        # Discard the write in flight. If it survived, the result would be the same as a crash during the next
-        # write.
+        # Discard the write in flight. If it survived, the result would be the same as a crash during the next write.
         survival_probability, disk.survival_probability = disk.survival_probability, 0.0
         cluster.crash(server)
         disk.survival_probability = survival_probability
