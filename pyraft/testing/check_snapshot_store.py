@@ -94,7 +94,6 @@ class _SnapshotStoreFixture:
         return [(meta.term, meta.index) for meta in self.store.list()]
 
     def read(self, id: str) -> bytes:
-        """Return the contents of the snapshot with the given ID."""
         _, reader = self.store.open(id)
         with reader:
             data: bytes = reader.read()
@@ -111,7 +110,6 @@ class _SnapshotStoreFixture:
 
 
 def state(index: int, term: int = 1) -> bytes:
-    """Return snapshot contents that identify the given index and term."""
     return b"state of %d/%d" % (index, term)
 
 
@@ -390,9 +388,6 @@ CONTRACTS: tuple[Callable[[_SnapshotStoreFixture], None], ...] = (
     missing_snapshot_raises,
     unknown_versions_are_rejected,
 )
-
-
-# Assertions
 
 
 def _expect(actual: object, expected: object, description: str) -> None:

@@ -3,7 +3,8 @@
     def test_my_transport():
         check_transport(lambda: (MyTransport("127.0.0.1:0"), MyTransport("127.0.0.1:0")))
 
-Each contract is a function whose docstring states the requirement.
+Each contract is a function whose docstring states the requirement. It receives two new transports, of which
+``pair.a`` sends and ``pair.b`` serves (conformance/transport_pair.py).
 """
 
 import threading

@@ -1,4 +1,8 @@
-"""Sample values that are derived from a class's fields, and their comparison field by field."""
+"""Sample values that are derived from a class's fields, and their comparison field by field.
+
+The conformance suites send these samples of ``Log``, ``SnapshotMeta`` and the messages through a custom store or
+transport, and report each field that comes back changed. A field that is added to a class is covered automatically.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, fields, is_dataclass
@@ -37,7 +41,7 @@ def samples(kind: Any, seed: str = "", /, **fixed: Any) -> list[Any]:
     """Return values of the type ``kind`` that differ for each ``seed``, so that swapped fields show.
 
     For a class with fields, the first value has every field set. The others have no optional field, or just
-    one, which tells flags apart and exercises a codec's shortcuts. All have the ``fixed`` fields.
+    one, which tells flags apart and exercises a codec's shortcuts. ``fixed`` sets fields in all of them.
     """
     if get_origin(kind) in (Sequence, tuple):
         return [tuple(samples(get_args(kind)[0], seed))]

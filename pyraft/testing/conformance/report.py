@@ -1,4 +1,7 @@
-"""Runs the contracts of a conformance suite, and reports all their failures together."""
+"""Runs the contracts of a conformance suite, and reports all their failures together.
+
+A contract is a function whose docstring states a requirement. The *subject* is what it tests, such as "transport".
+"""
 
 import ast
 import linecache
@@ -10,7 +13,7 @@ from typing import Any
 from .common import _ContractViolation
 from .transport_pair import _BackgroundCall
 
-_KIT_MODULES = ("pyraft.testing.check_", "pyraft.testing.conformance.")
+_SUITE_MODULES = ("pyraft.testing.check_", "pyraft.testing.conformance.")
 _TIME_LIMIT = 45.0  # Seconds for one contract.
 _SHORTEST_LIMIT = 1.0
 _SLOW_FAILURE = 9.0  # Seconds. A contract that waits in vain for an event takes longer than this to fail.
@@ -80,7 +83,7 @@ def _failed_step(contract: Callable[..., None], error: Exception) -> str:
         code = frame.f_code
         if code is contract.__code__:
             step = _statement_at(code.co_filename, line)
-        if code is contract.__code__ or frame.f_globals.get("__name__", "").startswith(_KIT_MODULES):
+        if code is contract.__code__ or frame.f_globals.get("__name__", "").startswith(_SUITE_MODULES):
             method = ""
         else:
             method = method or f", in {code.co_qualname}()"

@@ -1,4 +1,7 @@
-"""The contracts of ``check_transport`` for sending snapshots and for closing pipelines and transports."""
+"""The contracts of ``check_transport`` for sending snapshots and for closing pipelines and transports.
+
+Each contract receives two new transports, of which ``pair.a`` sends and ``pair.b`` serves (transport_pair.py).
+"""
 
 import threading
 import time
@@ -35,8 +38,6 @@ from .transport_pair import (
 
 _PEER_CLOSE_TIMEOUT = 2.0
 """The timeout in seconds of an RPC whose peer closes. A transport without connections waits for all of it."""
-
-# Snapshots
 
 
 class _SnapshotReceiver:
@@ -103,7 +104,7 @@ class _BackgroundInstall:
         return _expect_transport_error(self.result, f"install_snapshot {when}")
 
 
-_ENDLESS = 2**50
+_ENDLESS = 2**50  # The size in bytes of a snapshot whose transfer never finishes.
 
 
 def _snapshot(pair: _Pair, size: int) -> InstallSnapshotRequest:

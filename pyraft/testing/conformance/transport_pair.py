@@ -1,4 +1,8 @@
-"""A pair of connected transports and other fixtures for ``check_transport``."""
+"""A pair of connected transports and other fixtures for ``check_transport``.
+
+The transport under test may hang, so its calls run on background threads with a time limit. ``_Pair`` also builds
+the messages: ``granted`` and ``appended`` are the responses to ``vote_request`` and ``append``. Term 7 is arbitrary.
+"""
 
 import sys
 import threading
@@ -35,7 +39,7 @@ _OnSnapshot = Callable[[InstallSnapshotRequest, SnapshotSource], InstallSnapshot
 
 _EVENT_TIMEOUT = 10.0
 """Seconds to wait for an expected event before the check fails."""
-_SHORT_TIMEOUT = 0.2
+_SHORT_TIMEOUT = 0.2  # Seconds, for a wait that is expected to expire.
 
 
 class _Handler:
@@ -169,8 +173,6 @@ class _RecordedPipeline:
 
 
 class _BackgroundCall[T]:
-    """A function call that runs on a background thread."""
-
     def __init__(self, function: Callable[[], T]) -> None:
         self._done: Queue[tuple[T] | BaseException] = Queue()
         self.timed_out = False
