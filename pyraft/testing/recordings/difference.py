@@ -1,4 +1,8 @@
-"""Describes how two states differ, by their rows or attributes."""
+"""Describes how two states differ, by their rows or attributes, for the error message of ``check_release``.
+
+Each state is written as lines, such as ``stock['apple'] = 3``, and the lines that differ are shown as in a diff. If
+that finds nothing, the two snapshots are compared instead.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -35,12 +39,13 @@ def describe_states(recorded: FSM, current: FSM) -> str:
 
 def _cut(line: str, others: list[str]) -> str:
     """Shorten ``line`` to its start and the place where it departs from the most similar of ``others``."""
-    shared = [sum(takewhile(bool, map(str.__eq__, line, other))) for other in others]
+    shared = [sum(takewhile(bool, map(str.__eq__, line, other))) for other in others]  # common prefix lengths
     start = max(shared, default=0) - _CONTEXT
     return short(line if start < _CONTEXT else f"{line[: _CONTEXT // 2]}…{line[start:]}", 200)
 
 
 def _lines(fsm: Any) -> Iterator[str]:
+    # A "machine" is a ``Replicated`` or a ``SqliteFSM``. Until a migration, its state is in an older ``holder`` object.
     if disk_state(fsm) is None:
         yield from _attribute_lines(holder_of(fsm) if is_machine(fsm) else fsm)
     elif is_machine(fsm):  # A SqliteFSM. Importing that class would need sqlite3, which Python may lack.
@@ -52,7 +57,7 @@ def _attribute_lines(holder: Any) -> Iterator[str]:
         if isinstance(value, Mapping | list) and value:
             items = value.items() if isinstance(value, Mapping) else enumerate(value)
             yield from sorted(f"{name}[{describe(key)}] = {describe(item)}" for key, item in items)
-        elif name != "_replicated":
+        elif name != "_replicated":  # pyraft's own bookkeeping
             yield f"{name} = {describe(value)}"
 
 

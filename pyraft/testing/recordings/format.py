@@ -1,6 +1,9 @@
 """The file format of a recording. Applications keep these files, so every later release must read them.
 
-docs/design/releases.md describes the format.
+A file has one JSON object per line: a ``Header``, the ``Declaration``s, the ``Step``s, the pieces of one zlib stream,
+and a checksum. For each step, the stream has the *payload*: the entry, and the snapshot after it. A snapshot is stored
+in blocks, each of which is ``_NEW`` followed by its bytes, or ``_SAME`` if the previous snapshot has the same block.
+docs/design/releases.md has the details.
 """
 
 import json
@@ -23,7 +26,7 @@ _FORMAT = f"{_FORMAT_PREFIX}1"
 _MAX_FILE_BYTES = 64 << 20
 _MAX_LINE_BYTES = 8192
 _MAX_PAYLOAD_BYTES = 64 << 20
-_MAX_TOTAL_BYTES = 1 << 30  # Of all payloads. It bounds the time, because repeated blocks take no space.
+_MAX_TOTAL_BYTES = 1 << 30  # Of all payloads. A small file of repeated blocks can be slow to unpack.
 _DATA_PER_LINE = 3072
 _BLOCK_BYTES = 4096  # The usual size of an SQLite page.
 _SAME, _NEW = b"=", b"+"
@@ -31,7 +34,7 @@ _TOO_LARGE = "Use fewer commands, or a smaller state"
 
 
 class Header(NamedTuple):
-    """What a recording is of.
+    """The identity of the code and the commands that were recorded.
 
     Attributes:
         class_version: The class version of the empty state.
@@ -62,11 +65,12 @@ class Step(NamedTuple):
     """One entry of a run, and what members compare after it. A hash is empty if there is nothing to compare.
 
     Attributes:
+        run: The name of the order in which the commands ran, such as "in reverse".
         call: The command, for people to read.
         outcome: The result or exception, for people to read.
         raised: The name of the exception, or an empty string.
-        result: A hash of the result. It is comparable only with one of the same ``scheme``.
-        digest: A hash of the state's digest. It is comparable only with one of the same ``label``.
+        result: A hash of the result. Two are comparable only if ``scheme``, the encoding of results, is equal.
+        digest: A hash of the state's digest. Two are comparable only if ``label``, the state's layout, is equal.
     """
 
     run: str
@@ -162,7 +166,6 @@ class Builder:
         _check_size(len(self._packed))
 
     def finish(self, header: Header) -> Recording:
-        """Return the recording."""
         return Recording(header, self._steps, bytes(self._packed + self._stream.flush()))
 
 
