@@ -351,6 +351,7 @@ def draw_scenario(
 
 
 def _draw_base(seed: int, servers: int | None, seconds: float, sizes: Sequence[int] = (3, 5)) -> Scenario:
+    # Each part has a random stream of its own. The names are only labels, but changing one changes every seed's draw.
     rng = Random(f"scenario/{seed}")
     drawn_servers = rng.choice(sizes)
     timeout = rng.choice([0.1, 0.3, 1.0])
@@ -374,7 +375,7 @@ def _draw_base(seed: int, servers: int | None, seconds: float, sizes: Sequence[i
         clients = [ClientSpec(rate=3.0, keys=3)] * 3
     haste_rng = Random(f"scenario/{seed}/haste")
     # Bursts are rare, so bursting clients use short timeouts more often.
-    probabilities = {False: [0.0, 0.0, 0.01, 0.05], True: [0.0, 0.3]}
+    probabilities = {False: [0.0, 0.0, 0.01, 0.05], True: [0.0, 0.3]}  # keyed by "sends bursts"
     clients = [replace(client, haste=haste_rng.choice(probabilities[client.burst > 1])) for client in clients]
     policy = draw_policy(Random(f"scenario/{seed}/policy"))
     faults = draw_faults(Random(f"scenario/{seed}/faults"))
@@ -444,7 +445,7 @@ def _with_episodes(scenario: Scenario, probability: float, kind: str = Episodes.
         scenario,
         config=config,
         clients=(ClientSpec(rate=30.0, keys=3),) * 2,
-        faults=(FaultSpec(kind, 0.03, 0.001),),
+        faults=(FaultSpec(kind, 0.03, 0.001),),  # the next episode follows almost at once
         preempt_lines=0.0,
     )
 

@@ -109,7 +109,7 @@ def on_disk_with_sessions() -> FSM:
 
 
 def kv_inside(fsm: FSM | None) -> KvFsm | None:
-    """Return the ``KvFsm`` that ``fsm`` is or wraps, or None. One with a store beside it does not count."""
+    """Return the ``KvFsm`` that ``fsm`` is or wraps, or None. Return None too if ``Sessions`` has added a ``Store``."""
     inner = fsm.fsm if isinstance(fsm, Sessions) and fsm.store is None else fsm
     return inner if isinstance(inner, KvFsm) else None
 

@@ -58,7 +58,7 @@ def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServ
         cluster.scheduler.record("recover", survivor.id)
         checker.recovering(survivor, Configuration.of_voters({survivor.id: survivor.address}))
         survivor.disk.conditions, survivor.disk.is_full = type(survivor.disk.conditions)(), False
-        for seconds in (*cut_off_after, None):
+        for seconds in (*cut_off_after, None):  # None stands for the uninterrupted attempt
             _recover_disk(cluster, survivor, seconds)
         for server in servers:
             if server is not survivor:
@@ -118,7 +118,8 @@ def _make_recovery_fsm(cluster: SimCluster) -> FSM:
         return result
 
     hooks.install("apply", apply)
-    hooks.install("restore", hooks.original("restore"))  # It may replace all attributes.
+    # A restore may replace all attributes of ``fsm``. The wrapper from ``original`` then puts the hooks back.
+    hooks.install("restore", hooks.original("restore"))
     return fsm
 
 

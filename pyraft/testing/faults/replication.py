@@ -2,6 +2,9 @@
 
 While such a fault is active, its thread waits for a specific situation and then acts within a fraction of a
 millisecond. The thread can inspect all internal state, including roles, disks and queues.
+
+The *allies* of a leader are the followers on its side of a partition. ``script.hold`` suspends threads, which the
+faults find by name: ``net-`` begins the name of a transport's thread, and ``user-`` that of an application's thread.
 """
 
 import random
@@ -133,7 +136,7 @@ class ThawAtCommit(TargetedFault):
         term = _term(old_leader)
         cluster.freeze(old_leader)
         others = _others(cluster, old_leader)
-        early = rng.random() < 0.3
+        early = rng.random() < 0.3  # resume at the election, before the new leader has committed
         script.wait(lambda: any([_has_taken_over(server, term, early) for server in others]), 10.0)
         cluster.thaw(old_leader)
         script.sleep(rng.choice([0.05, 0.5]))
@@ -217,7 +220,7 @@ class TwoLogs(TargetedFault):
     def _replicate_old_entries(
         self, script: FaultScript, rng: random.Random, leader: SimServer, holders: list[SimServer], index: int
     ) -> None:
-        """Let the old entries reach a majority while the entry from the leader's own term does not."""
+        """Let the old entries of ``holders`` reach a majority, while the entry from the leader's own term does not."""
         cluster = script.cluster
         # These servers acknowledge the old entries but are too slow to store newer ones.
         for holder in holders:

@@ -38,8 +38,6 @@ def restore(
     """Restore ``state`` from an application thread on ``server``, and wait for the result.
 
     Args:
-        cluster: The simulated cluster.
-        server: The server that receives the request.
         state: The contents of the snapshot.
         index: The snapshot's last index in the cluster that it came from.
         read_takes: Virtual seconds that each read of the snapshot takes.
@@ -62,7 +60,7 @@ def restore(
     if (
         kv_inside(server.fsm) is not None
         and not isinstance(reply.error, _NOT_APPLIED_ERRORS)
-        and state.endswith(b"}")
+        and state.endswith(b"}")  # not a state that draw_state has truncated
     ):
         completed_at = reply.observed_at if reply.error is None else float("inf")
         cluster.restores.append(Restored(json.loads(state), reply.called_at, completed_at))
@@ -76,12 +74,13 @@ def draw_state(cluster: SimCluster, server: SimServer, rng: random.Random, value
     it is the contents of an existing snapshot.
     """
     if kv_inside(server.fsm) is not None:
+        # The clients' keys are k0, k1 and so on for single operations, and b0, b1 and so on for bursts.
         keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
         data = json.dumps(dict.fromkeys(keys, value)).encode()
         return data if rng.random() < 0.8 else data[:-1]  # truncated JSON, which the FSM cannot restore
     if (
         isinstance(server.fsm, Sessions)
-        and server.fsm._side is not None
+        and server.fsm._side is not None  # Sessions(fsm, store=True) has added a Store
         and isinstance(server.fsm.fsm, KvFsm)
         and rng.random() < 0.3
     ):

@@ -1,4 +1,7 @@
-"""Targeted faults that send the leader's snapshot to a follower whose log overlaps it."""
+"""Targeted faults that send the leader's snapshot to a follower whose log overlaps it.
+
+``spawn_sender`` makes the leader take and send the snapshot, and ``script.hold`` suspends the leader's threads.
+"""
 
 import random
 
@@ -38,24 +41,24 @@ class ContradictingSnapshot(TargetedFault):
     name = "contradicting snapshot"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, peer = script.cluster, _wait_for_leader(script)
-        term, count = _term(peer), rng.choice([2, 5, 10])
-        script.cut_off(peer)
-        script.wait(lambda: _uncommitted(peer) >= count, 1.0)
-        leader = script.wait(lambda: _leader_after(_others(cluster, peer), term), 8.0)
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        term, count = _term(old_leader), rng.choice([2, 5, 10])
+        script.cut_off(old_leader)
+        script.wait(lambda: _uncommitted(old_leader) >= count, 1.0)
+        leader = script.wait(lambda: _leader_after(_others(cluster, old_leader), term), 8.0)
         if leader is None:
             return
-        sender, raft = f"-repl-{peer.id}", leader.raft
-        script.hold(lambda task: task.group is leader.group and sender in task.name)
+        replicator, raft = f"-repl-{old_leader.id}", leader.raft
+        script.hold(lambda task: task.group is leader.group and replicator in task.name)
         script.wait(lambda: raft is not None and _term_at(leader, raft.applied_index) > term, 1.0)
         members = cluster.checker.members
         if rng.random() < 0.4:  # make the snapshot carry a different configuration as well
-            CutWithChange._change(script, leader, peer)
+            CutWithChange._change(script, leader, old_leader)
             script.wait(lambda: cluster.checker.members is not members, 0.5)
             script.sleep(0.01)
         if raft is not None and leader.is_serving:
-            script.record("sends a conflicting snapshot", leader.id, peer.id)
-            snapshot_sender = spawn_sender(script.cluster, leader, peer)
+            script.record("sends a conflicting snapshot", leader.id, old_leader.id)
+            snapshot_sender = spawn_sender(script.cluster, leader, old_leader)
             script.wait(lambda: snapshot_sender.is_ready, 1.0, min_wait=1e-5)
         script.reconnect()
         script.sleep(0.05)
@@ -75,7 +78,8 @@ class SnapshotInTheMiddle(TargetedFault):
         peer, raft = rng.choice(_others(cluster, leader)), leader.raft
         for server in _others(cluster, leader, peer):
             cluster.slow_disk(server, rng.choice([0.01, 0.05]))
-        response_task, sender = f"net-{leader.address}-stream-{peer.address}", f"-repl-{peer.id}"
+        response_task, replicator = f"net-{leader.address}-stream-{peer.address}", f"-repl-{peer.id}"
+        # While the leader cannot read the peer's responses, its commits wait for the slow disks of the others.
         script.hold(lambda task: task.group is leader.group and task.name == response_task)
         in_time = raft is not None and script.wait(lambda: self._is_between(leader, peer), 1.0, min_wait=1e-4)
         if raft is None or not in_time:
@@ -84,12 +88,14 @@ class SnapshotInTheMiddle(TargetedFault):
             return
         # Until the snapshot has been taken, the leader commits nothing and sends no entries to the peer.
         script.hold(
-            lambda task: task.group is leader.group and (task.name.startswith("net-") or sender in task.name)
+            lambda task: (
+                task.group is leader.group and (task.name.startswith("net-") or replicator in task.name)
+            )
         )
         script.record("takes a snapshot in the middle", leader.id, peer.id)
         snapshot_sender = spawn_sender(script.cluster, leader, peer)
         script.wait(lambda: snapshot_sender.is_ready, 0.5, min_wait=1e-4)
-        script.hold(lambda task: task.group is leader.group and sender in task.name)
+        script.hold(lambda task: task.group is leader.group and replicator in task.name)
         script.sleep(0.1)
         self.repair(cluster)
         script.release()

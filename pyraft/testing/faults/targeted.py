@@ -1,7 +1,7 @@
 """Building blocks for targeted faults, which wait for a specific situation before they act.
 
 ``TargetedFault`` is the base class, ``FaultScript`` provides the actions, and the functions inspect the
-servers' roles and logs.
+servers' roles and logs. The other modules of this folder import them, including those with an underscore.
 """
 
 import random
@@ -28,10 +28,6 @@ class FaultScript:
     """The actions available to one injection of a targeted fault.
 
     Once the fault has been healed, every method that waits or changes the cluster raises ``FaultHealed``.
-
-    Attributes:
-        cluster: The cluster under test.
-        healed: Whether the fault has been healed.
     """
 
     def __init__(self, cluster: SimCluster, owner: Fault) -> None:
@@ -49,14 +45,13 @@ class FaultScript:
         self._raise_if_healed()
         in_time = scheduler.wait_until(lambda: self.healed or condition(), until)
         self._raise_if_healed()
-        return condition() or None if in_time else None
+        return (condition() or None) if in_time else None
 
     def sleep(self, seconds: float) -> None:
         """Sleep for ``seconds`` of virtual time."""
         self.wait(lambda: None, max(seconds, _MIN_WAIT))
 
     def crash(self, server: SimServer, power_loss: bool = False) -> None:
-        """Crash the server, like ``SimCluster.crash``."""
         self._raise_if_healed()
         self.cluster.crash(server, power_loss)
 
@@ -82,9 +77,7 @@ class FaultScript:
         self.cluster.network.cut(self._owner, links)
 
     def let_win(self, favorite: SimServer, voters: Iterable[SimServer]) -> None:
-        """Keep only the links between ``favorite`` and ``voters``, so that no other server can win an
-        election.
-        """
+        """Keep only the links between ``favorite`` and ``voters``, so that no other server can win an election."""
         self._raise_if_healed()
         voters = list(voters)
         servers = self.cluster.servers.values()
@@ -211,7 +204,6 @@ def _is_ahead_of(server: SimServer, others: list[SimServer]) -> bool:
 
 
 def _wait_for_leader(script: FaultScript) -> SimServer:
-    """Wait until the cluster has a leader and return it."""
     leader = script.wait(script.cluster.current_leader)
     if leader is None:
         raise FaultHealed

@@ -1,6 +1,7 @@
 """Targeted faults that suspend one of a server's threads until the state that it has read is stale.
 
-The module also has faults that time a shutdown or a partition to interrupt work in progress.
+The module also has faults that time a shutdown or a partition to interrupt work in progress. ``script.hold``
+suspends threads. A task is a simulated thread, which is runnable if its ``slot`` is at least 0.
 """
 
 import random
@@ -45,7 +46,7 @@ class OldStreamReplies(OldSessionReplies):
 
     @staticmethod
     def _has_requests_in_flight(leader: SimServer, peer: SimServer) -> bool:
-        replication = leader.sessions.get(peer.id)
+        replication = leader.sessions.get(peer.id)  # the leader's replication state for the peer
         return replication is not None and replication.state == "replicate" and replication.in_flight > 0
 
 
@@ -174,7 +175,7 @@ class CutWithChange(TargetedFault):
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         if raft is None or len(others) < 2:
             return
-        allies = others[: (len(others) - 1) // 2]  # The leader and its allies must remain a minority.
+        allies = others[: (len(others) - 1) // 2]  # These stay with the leader, and form a minority with it.
         # Do not demote a voter on the other side of the partition: that side could then not elect a leader,
         # and this leader could commit without it.
         first = allies[0] if allies else others[-1]

@@ -1,4 +1,8 @@
-"""The servers of a simulated cluster, and the operations on them: run, partition, crash and restart."""
+"""The servers of a simulated cluster, and the operations on them: run, partition, crash and restart.
+
+``SimCluster`` inherits these operations, and tests and faults call them. ``scheduler.record`` adds an event to the
+failure report, and ``checker`` observes the run and checks the invariants.
+"""
 
 import itertools
 from collections.abc import Callable, Iterable, Sequence
@@ -54,7 +58,7 @@ class BaseCluster:
     ``SimCluster`` adds those, validates the arguments and documents the attributes.
     """
 
-    _has_builtin_fsm = False  # Set by subclasses whose state machine keeps nothing in a threading.local.
+    _has_builtin_fsm = False  # True if the FSM uses no threading.local, so that tasks may be greenlets.
     _has_mixed_code = False  # Set if the servers run releases that may encode equal results differently.
     _is_short = False  # Whether ``check`` omits the checks that add load and further failures.
     _network_class = SimNetwork  # The project's own tests put a subclass here.
@@ -75,7 +79,7 @@ class BaseCluster:
         may_share_thread = self._has_builtin_fsm or fsm in (KvFsm, OnDiskKvFsm, on_disk_with_sessions)
         self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=may_share_thread)
         self.checker = InvariantChecker(self)
-        # A workload may replace this method later, to accept the errors that it provokes.
+        # A lambda, because a workload may later replace ``logged_error`` to accept the errors that it provokes.
         self._error_log = ErrorLog(self.scheduler, lambda *error: self.checker.logged_error(*error))
         self._error_log.install()
         self.network = self._network_class(self.scheduler, [self.checker])
@@ -251,7 +255,7 @@ class BaseCluster:
         self.scheduler.record("power loss" if power_loss else "crash", server.group.name)
         self.checker.crashing(server)
         self.thaw(server)
-        transaction, lost_before = server.disk.in_flight, server.disk.counts["cut"]
+        transaction, lost_before = server.disk.in_flight, server.disk.counts["cut"]  # "cut" means lost
         if power_loss:
             server.disk.lose_power()
         else:
@@ -269,7 +273,8 @@ class BaseCluster:
     def _kill(self, server: SimServer, power_loss: bool) -> None:
         """Kill the server's threads, and leave its on-disk state as the crash would."""
         state = server.disk.state
-        # A killed thread still runs its cleanup code, and that of a failed start deletes real files.
+        # A killed thread still runs its cleanup code, which deletes the state's real files if the server was starting.
+        # A real crash would leave those files, so copy them now and put them back below.
         during_start = state.copy() if state is not None and server.raft is None else None
         self.scheduler.kill(server.group)
         if state is None:
@@ -320,7 +325,7 @@ class BaseCluster:
             group = target.group
             if scheduler.current.group is not group or point not in (None, reached) or next(passed) < times:
                 return
-            # A thread cannot kill its own process, so the process stands still until another thread has.
+            # A thread cannot kill its own server, so suspend the server's threads and let a new thread crash it.
             scheduler.record("crash point", reached)
             scheduler.hold(group, lambda task: task.group is group)
             scheduler.spawn(f"crash-{target.id}", partial(crash, group, reached))
@@ -486,7 +491,7 @@ class BaseCluster:
         self.scheduler.record("wipe", server.id)
         server.disk.wipe()
         server.asks_first, server.is_joining = not joining, joining
-        vars(server).pop("_skips_admission", None)
+        vars(server).pop("_skips_admission", None)  # back to the default of the class
 
     def _set_disk_aside(self, server: SimServer) -> tuple[DiskImage, ObservedServer]:
         """Crash a server, and return its disk for ``_swap_disk``. The caller must then replace that disk."""

@@ -1,7 +1,7 @@
 """Recording of the events in a simulated cluster: messages, disk writes, role changes, commits and faults.
 
-Recording is passive, so it does not change a run's digest. Messages and writes are summarized in a short
-notation for traces and diagrams: ``t3`` is a term, ``#7`` a log index and ``c5`` a commit index.
+Recording is passive, so a run is the same with and without it. Messages and writes are summarized in a short
+notation for ``runner/replay.py``: ``t3`` is a term, ``#7`` a log index and ``c5`` a commit index.
 """
 
 from collections import deque
@@ -55,7 +55,6 @@ class TraceEvent:
     """A recorded event.
 
     Attributes:
-        number: The event's sequence number.
         kind: One of sent, arrived, write, role, commit, fault, note or failure.
         server: The ID of the server concerned, or "" for a cluster-wide event.
     """
@@ -78,17 +77,13 @@ class Recorder:
     """
 
     def __init__(self, until_step: int | None = None) -> None:
-        """Create a recorder.
-
-        Args:
-            until_step: If given, the first event at or after this step stops the simulation.
-        """
+        """Create a recorder. The first event at or after the scheduler's step ``until_step`` stops the simulation."""
         self.events: deque[TraceEvent] = deque(maxlen=_MAX_EVENTS)
         self._until_step = until_step
         # Keyed by id(). Each value keeps the original message alive, so that its id() is not reused.
         self._messages: dict[int, tuple[object, TracedMessage]] = {}
-        self._published: dict[str, tuple[str, int]] = {}
-        self._commits: dict[str, int] = {}
+        self._published: dict[str, tuple[str, int]] = {}  # the last recorded role and term, by server
+        self._commits: dict[str, int] = {}  # the last recorded commit index, by incarnation
         self._count = 0
 
     @property
@@ -158,7 +153,7 @@ class Recorder:
         kind = name if name in ("fault", "failure") else "note"
         server, summary = "", f"{name} {' '.join(str(detail) for detail in details)}".strip()
         if len(details) == 1 and isinstance(details[0], str):
-            server_id = details[0].split("#")[0]
+            server_id = details[0].split("#")[0]  # an incarnation is named like "n1#2"
             if server_id in self._cluster.servers:
                 server, summary = server_id, name
         self._add(kind, server, summary)

@@ -1,7 +1,10 @@
 """Crashes servers between two durable steps, to check that startup completes the interrupted work.
 
 Random faults also crash servers at these points, but later entries and snapshots then hide anything that
-startup left undone. Here, no client traffic follows the crash.
+startup left undone. Here, no client traffic follows the crash. ``FinalChecks`` runs this check at the end of a run.
+
+A *durable step* is one write to a server's disk: a transaction, or a snapshot. While it is being written, a
+transaction is in ``disk.in_flight``, and a snapshot is in ``disk.closing``.
 """
 
 from collections.abc import Callable
@@ -20,11 +23,11 @@ _TIMEOUT = 2.0  # Virtual seconds.
 _ELECTIONS = 10  # Election timeouts allowed for electing a new leader.
 _SNAPSHOT_TIMEOUT = 0.5  # Virtual seconds to wait for a snapshot write to start.
 _STEP_TIMEOUT = 0.05  # Virtual seconds to wait for the next durable step, if there is one.
-_MAX_ENTRIES = 6
+_MAX_ENTRIES = 6  # The most entries that ``_commit_some`` commits.
 # A trailing_logs value that is small compared with the hundreds of entries in a run.
 _SMALL_TRAILING_LOGS = 50
 _STEPS = (0, 1, 1, 2)
-"""The durable steps at which a server may crash, counted from the first step of a scenario."""
+"""The choices for ``step`` in ``_maybe_crash``. 1 is listed twice, to make it more likely."""
 _STEPS_OR_NO_CRASH = (*_STEPS, None, None)
 """None means no crash: the running server must then do the work that startup would have done."""
 
@@ -250,7 +253,6 @@ class CrashRecoveryCheck:
         self._crash_at_step(server, step, _STEP_TIMEOUT)
 
     def _append_after_snapshot(self) -> None:
-        """Append an entry after the snapshot that is being stored."""
         self._cluster.scheduler.unhold(self)
         leader = self._cluster.current_leader()
         if leader is not None:

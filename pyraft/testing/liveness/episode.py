@@ -1,7 +1,8 @@
 """Liveness checks that follow an episode (see faults/episodes/).
 
 During an episode, no other faults occur and clients are idle. No later command can hide work that a server
-left undone, so the bounds are tight. All checks run on the fault's thread.
+left undone, so the bounds are tight. All checks run on the fault's thread. Strings such as "I14", "office" and
+"rest" are the IDs of invariants in docs/design/simulator.md. A server is *quiescent* if it has no work left.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -24,7 +25,7 @@ The candidate reaches a new term first in only about one election in ten.
 _RESPONSE_ELECTION_TIMEOUTS = 15  # Election timeouts. A leader abandons an unresponsive new voter after 10.
 # Additional virtual seconds, because entries may be compacted and replicated one at a time.
 _QUIESCENCE_TIMEOUT = 15.0
-_MAX_LEADERS = 4  # Leaders allowed before one is stable, because a voter may have just moved to a later term.
+_MAX_LEADERS = 4  # The first leaders may be deposed by a voter that has just moved to a later term.
 
 
 class EpisodeChecks:
@@ -88,6 +89,7 @@ class EpisodeChecks:
                 if server.is_serving and not server.is_frozen and server not in excused:
                     yield from self._quiescence.pending_calls(server)
 
+        # A server with a pending leadership transfer gets extra time, because slow commits prolong the transfer.
         extension_of = self._cluster.checker.timing.transfer_extension
         transferring = [server for server in self._cluster.servers.values() if extension_of(server)]
         extension = max(map(extension_of, transferring), default=0.0)
@@ -124,7 +126,7 @@ class EpisodeChecks:
             self._fail("stopped", f"{server.id} stopped itself unexpectedly: {server.raft.failure!r}")
 
     def check_discovery_waits(self, server: SimServer, absent: SimServer) -> None:
-        """Check that a wiped server is still waiting for ``absent``, which may count its lost acknowledgments."""
+        """Check that a wiped server still waits in discovery for ``absent``, which may rely on the wiped entries."""
         if not self._cluster.checker.seen(server.id).is_discovering:
             self._fail("I7", f"{server.id} completed discovery without a response from {absent.id}")
 
@@ -174,6 +176,7 @@ class EpisodeChecks:
         return can_elect({server.id: self._cluster.checker.seen(server.id) for server in servers})
 
     def _await(self, invariant: str, unmet: Callable[[], Iterable[str]], seconds: float) -> None:
+        """Wait until ``unmet`` yields no description, and report a violation of ``invariant`` after ``seconds``."""
         cluster = self._cluster
         since = cluster.now
         while (description := self._first_unmet(unmet)) is not None:

@@ -1,7 +1,8 @@
 """The checks at the end of a run, after all faults have healed.
 
 They require progress, equal states, quiescence and a clean shutdown. A quiescent cluster has compacted logs,
-counters at zero and no pending calls.
+counters at zero and no pending calls. ``SimCluster.check`` calls the checks, which raise ``Violation``. Strings such as
+"I14" and "rest" are the IDs of invariants in docs/design/simulator.md.
 """
 
 from collections.abc import Callable, Iterator
@@ -25,19 +26,13 @@ _POLL_INTERVAL = 0.02
 
 
 class FinalChecks:
-    """Drives a cluster through the final checks after its faults have healed."""
-
     def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
         self._checker = cluster.checker
         self._quiescence = QuiescenceCheck(cluster, cluster.checker.violate)
 
     def check_liveness(self, timeout: float) -> None:
-        """Check that a leader is elected and a new command succeeds.
-
-        Raises:
-            Violation: If that does not happen within ``timeout`` seconds.
-        """
+        """Check that a leader is elected and a new command succeeds within ``timeout`` seconds."""
         cluster = self._cluster
         cluster.run(min(cluster.held_for(), timeout))
         deadline = cluster.now + timeout
@@ -58,11 +53,7 @@ class FinalChecks:
         )
 
     def check_equal_states(self, timeout: float) -> None:
-        """Check that every server applies the entire log and reaches the same state.
-
-        Raises:
-            Violation: If a server does not catch up within ``timeout`` seconds, or the states differ.
-        """
+        """Check that every server applies the entire log within ``timeout`` seconds, and reaches the same state."""
         cluster = self._cluster
         try:
             cluster.run_until(self._all_caught_up, timeout)
@@ -82,8 +73,8 @@ class FinalChecks:
         leader = self._cluster.current_leader()
         if leader is None or leader.raft is None:
             return False
-        if self._cluster.network.has_dead_snapshots:
-            if self._cluster._is_short:  # The heartbeats until the timeout would cost as much as ten seeds.
+        if self._cluster.network.has_dead_snapshots:  # A snapshot is being sent over a dead connection.
+            if self._cluster._is_short:  # Waiting for its timeout would cost as much as ten short runs.
                 self._cluster.network.reset_dead_snapshots()
             # The leader cannot use a caught-up peer while it awaits that peer's snapshot response.
             return False
@@ -94,11 +85,7 @@ class FinalChecks:
         )
 
     def check_reads(self) -> None:
-        """Check that a linearizable read succeeds on every member.
-
-        Raises:
-            Violation: If a read fails.
-        """
+        """Check that a linearizable read succeeds on every member."""
         for server in self._checker.voter_sets.member_servers():
             if server.raft is None:
                 continue
@@ -113,7 +100,6 @@ class FinalChecks:
                 ) from error
 
     def check_quiescence(self) -> None:
-        """Check that the idle cluster becomes quiescent."""
         self._quiescence.check()
 
     def check_latency(self) -> None:

@@ -1,6 +1,10 @@
 """Batches of seeds that run on worker processes, with their progress display and summary.
 
-A batch ends when all seeds have run, its time budget is used up, or it is stopped.
+A batch ends when all seeds have run, its time budget is used up, or it is stopped. The ``run`` command of
+``python -m pyraft.testing`` starts it.
+
+A *situation* is a named event that a run should sometimes reach, such as "leader removed itself". The *digest* of a
+run is a hash of its scheduling decisions, so two runs of one seed must have the same digest.
 """
 
 import heapq
@@ -19,7 +23,7 @@ from ..checkers.state import WINDOWS
 from .options import ScenarioOptions
 from .worker import SeedReport, WorkerProcess
 
-_VERSION = 1
+_VERSION = 1  # of the resume file
 _SAVE_INTERVAL = 2.0  # seconds
 _POLL_INTERVAL = 0.25  # seconds
 
@@ -54,7 +58,6 @@ class Totals:
     seconds: float = 0.0
 
     def add(self, report: SeedReport) -> None:
-        """Add one seed's report to the totals."""
         self.seeds += 1
         self.steps += report.steps
         self.operations += report.operations
@@ -72,7 +75,6 @@ class Plan:
     """The seeds to run and the conditions for stopping.
 
     Attributes:
-        first: The first seed.
         end: The exclusive upper bound of the seeds, or None to run indefinitely.
         jobs: The number of worker processes.
         budget: Real seconds after which no new seed starts, provided that ``at_least`` seeds have started.
@@ -99,9 +101,7 @@ class SeedBatch:
     """A batch of seeds that runs according to a ``Plan``.
 
     Attributes:
-        totals: The results so far.
         planned: The maximum number of seeds to run, or None if unbounded.
-        is_stopped: Whether ``stop`` has been called.
     """
 
     def __init__(
@@ -114,7 +114,6 @@ class SeedBatch:
         """Prepare the batch, loading earlier progress from ``plan.resume`` if that file exists.
 
         Args:
-            on_report: A callback that receives each seed's report.
             on_tick: A callback invoked several times per second.
 
         Raises:
@@ -127,7 +126,6 @@ class SeedBatch:
         self._options = options
         self._on_report = on_report
         self._on_tick = on_tick
-        self._next = plan.first
         self._done_above: list[int] = []  # a heap of the finished seeds above _done_below
         self._done_below = plan.first  # all smaller seeds have finished
         self._reruns: list[int] = []  # seeds waiting for their second run
@@ -328,7 +326,6 @@ class ProgressDisplay:
         self._bar = ""
 
     def report(self, report: SeedReport) -> None:
-        """Print the report if the seed failed."""
         if not report.failure:
             return
         options = (
@@ -359,7 +356,6 @@ class ProgressDisplay:
             self._print(line)
 
     def clear(self) -> None:
-        """Erase the progress bar."""
         if self._bar:
             self._out.write("\r" + " " * len(self._bar) + "\r")
             self._bar = ""
@@ -404,6 +400,7 @@ def summary(totals: Totals, known: Sequence[str], with_situations: bool = True) 
     missing = unreached(totals, known)
     if with_situations:
         lines += _table(totals)
+        # ``WINDOWS`` has the situations in which a server crashes between two particular writes.
         for label, names in (
             ("never reached", [name for name in missing if name not in WINDOWS]),
             ("never reached by a crash", [name for name in missing if name in WINDOWS]),

@@ -1,4 +1,4 @@
-"""The scenario options shared by the run, replay and shrink commands."""
+"""The scenario options shared by the run, replay and shrink commands of ``python -m pyraft.testing``."""
 
 import argparse
 import shlex
@@ -22,7 +22,7 @@ from ..scenario import (
     draw_scenario,
 )
 
-_FAULT_DURATIONS = [0.1, 0.5, 2.0, 5.0]
+_FAULT_DURATIONS = [0.1, 0.5, 2.0, 5.0]  # virtual seconds
 
 
 @dataclass(frozen=True)
@@ -52,13 +52,10 @@ class ScenarioOptions:
     workload: str | None = None
 
     def scenario(self, seed: int) -> Scenario:
-        """Return the scenario for ``seed`` with these overrides applied.
-
-        Raises:
-            ConfigError: If an option is invalid.
-        """
+        """Return the scenario for ``seed`` with these overrides applied, or raise ``ConfigError``."""
         workload = self.workload or "core"
         has_episodes = self.faults == (Episodes.name,) and workload in ("core", "on-disk")
+        # The probability that the seed runs episodes. With ``--faults``, it is 1 for "episodes", and otherwise 0.
         episodes = _EPISODE_PROBABILITY if self.faults is None else float(has_episodes)
         drawn = self._draw(seed, episodes, workload)
         changes: dict[str, Any] = {"fsm": self.fsm}
@@ -152,11 +149,7 @@ class ScenarioOptions:
 
     @classmethod
     def from_args(cls, arguments: argparse.Namespace) -> Self:
-        """Build and validate the options from parsed arguments.
-
-        Raises:
-            ConfigError: If an option is invalid.
-        """
+        """Build and validate the options from parsed arguments."""
         config = arguments.config
         options = cls(
             servers=arguments.servers,
@@ -170,7 +163,7 @@ class ScenarioOptions:
             fsm=arguments.fsm,
             workload=arguments.workload,
         )
-        options.scenario(0)
+        options.scenario(0)  # raises ConfigError for an invalid option
         return options
 
 

@@ -33,10 +33,9 @@ def replay(
     messages: bool = False,
     until_step: int | None = None,
 ) -> RunResult:
-    """Run ``scenario``, then output its events line by line, followed by the outcome.
+    """Run ``scenario``, then pass its events to ``emit`` line by line, followed by the outcome.
 
     Args:
-        emit: A callback that receives each line.
         messages: Whether to include messages and disk writes.
         until_step: A step at which to stop and output the state of every server.
     """
@@ -66,7 +65,6 @@ def replay_as_diagram(
 
 
 def headline(scenario: Scenario) -> str:
-    """Return a one-line summary of the scenario."""
     faults = ", ".join(spec.kind for spec in scenario.faults if spec.only != ()) or "none"
     policy = replace(scenario, calm=()).make_policy()
     ranges = f", {len(scenario.calm)} ranges without preemption" if scenario.calm else ""
@@ -195,7 +193,7 @@ class _Drawing:
 
     def _is_direct(self, message: TracedMessage, activity: dict[str, list[int]]) -> bool:
         """Return whether the sender is idle until the message arrives, so that one arrow can show both."""
-        sent, arrived = message.sent[1], message.arrived[0][1]
+        sent, arrived = message.sent[1], message.arrived[0][1]  # event numbers
         return not any(sent < number < arrived for number in activity[message.src])
 
     def _sending(

@@ -27,11 +27,9 @@ _MIN_SECONDS = 0.1  # virtual seconds; shorter runs are not worth truncating
 
 @dataclass
 class ShrinkResult:
-    """The result of shrinking.
+    """The smallest failing scenario found, and the result of running it.
 
     Attributes:
-        scenario: The smallest failing scenario found.
-        result: The result of running that scenario.
         tries: The number of runs performed.
         is_done: False if the time limit interrupted the search.
     """
@@ -136,7 +134,7 @@ class _Shrinker:
                 "injections", faults=tuple(replace(spec, only=by_fault[n]) for n, spec in enumerate(faults))
             )
 
-        injections = list(self._result.strikes)
+        injections = list(self._result.strikes)  # (fault number, injection number) pairs
         if injections and self._pin_items("injections that occurred", fails_with_only, injections):
             self._minimize(injections, fails_with_only)
             self._drop_kinds()  # drop the kinds that have no injections left
@@ -195,7 +193,7 @@ class _Shrinker:
             return
         if self._try("thread switches", calm=((0, _FOREVER),)):
             return
-        decisions = 2 * self._result.steps
+        decisions = 2 * self._result.steps  # an estimate
         self._drop_switches_in(0, decisions // 2, 1)
         self._drop_switches_in(decisions // 2, _FOREVER, 1, decisions)
 
@@ -292,7 +290,6 @@ def measure_size(scenario: Scenario, result: RunResult) -> dict[str, float]:
 
 
 def format_size(scenario: Scenario, result: RunResult) -> str:
-    """Return a one-line summary of a scenario's size."""
     return ", ".join(
         f"{number:g} {dimension}" for dimension, number in measure_size(scenario, result).items()
     )

@@ -28,7 +28,7 @@ class SeedReport:
     """The result of running one seed.
 
     Attributes:
-        cpu_seconds: The CPU time that the worker used.
+        digest: A hash of the run's scheduling decisions. Two runs of one seed must have the same digest.
         failure: A one-line description of the failure, or "" if the seed passed.
         details: The failure with its traceback and notes.
         scenario: The scenario as JSON, if the seed failed.
@@ -52,7 +52,6 @@ class SeedReport:
 
 
 def usable_cpus() -> int:
-    """Return the number of CPUs that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
@@ -84,7 +83,6 @@ class WorkerProcess:
         child_connection.close()
 
     def run(self, seed: int, is_rerun: bool = False) -> None:
-        """Start running ``seed``."""
         self.seed, self.is_rerun = seed, is_rerun
         self.connection.send(seed)
 
@@ -110,12 +108,10 @@ class WorkerProcess:
         return self._process.is_alive()
 
     def respawn(self) -> WorkerProcess:
-        """Kill this worker and return a replacement."""
         self.kill()
         return WorkerProcess(self.number, self._options, self._hang_after)
 
     def kill(self) -> None:
-        """Kill the process and release its resources."""
         self.connection.close()
         self._process.kill()
         self._process.join()
@@ -166,7 +162,6 @@ def _run_workloads(scenarios: list[Scenario]) -> SeedReport:
 
 
 def run_seed(scenario: Scenario) -> SeedReport:
-    """Run a scenario and return its report."""
     started, cpu_started = perf_counter(), process_time()
     result = run_scenario(scenario)
     failure = result.failure

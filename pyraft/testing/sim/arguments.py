@@ -1,4 +1,4 @@
-"""Validation of the arguments that users pass to the simulator."""
+"""Validation of the arguments that users pass to the simulator. Each function raises ``ConfigError``."""
 
 from math import inf, isnan
 from typing import Any
@@ -11,7 +11,6 @@ from .policies import Policy
 
 
 def check_seconds(name: str, seconds: Any, *, maximum: float = 1e9) -> None:
-    """Raise ConfigError unless ``seconds`` is a number between 0 and ``maximum``."""
     if type(seconds) in (float, int) and 0 <= seconds <= maximum:
         return  # Fast path: every time slice of a run calls this function.
     is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
@@ -20,33 +19,28 @@ def check_seconds(name: str, seconds: Any, *, maximum: float = 1e9) -> None:
 
 
 def check_count(name: str, number: Any, example: int) -> None:
-    """Raise ConfigError unless ``number`` is a positive integer."""
     if isinstance(number, bool) or not isinstance(number, int) or number < 1:
         raise ConfigError(f"{name} must be a positive integer such as {example}, got {number!r}")
 
 
 def check_positive(name: str, number: Any, unit: str) -> None:
-    """Raise ConfigError unless ``number`` is positive and finite."""
     is_number = isinstance(number, int | float) and not isinstance(number, bool)
     if not is_number or not 0 < number < inf:
         raise ConfigError(f"{name} must be a positive number of {unit}, got {number!r}")
 
 
 def check_probability(name: str, probability: Any) -> None:
-    """Raise ConfigError unless ``probability`` is a number between 0 and 1."""
     is_number = isinstance(probability, int | float) and not isinstance(probability, bool)
     if not is_number or not 0 <= probability <= 1:
         raise ConfigError(f"{name} must be a probability between 0 and 1, got {probability!r}")
 
 
 def check_callable(name: str, function: Any, returns: str) -> None:
-    """Raise ConfigError unless ``function`` is callable."""
     if not callable(function):
         raise ConfigError(f"{name} must be a function that returns {returns}, got {function!r}")
 
 
 def check_command(command: Any) -> None:
-    """Raise ConfigError unless ``command`` is bytes or a ``Log`` of type ``COMMAND``."""
     if not isinstance(command, bytes | Log) or (
         isinstance(command, Log) and command.type is not LogType.COMMAND
     ):
@@ -54,7 +48,6 @@ def check_command(command: Any) -> None:
 
 
 def check_cluster(servers: Any, seed: Any, fsm: Any, config: Any, policy: Any, preempt_lines: Any) -> None:
-    """Raise ConfigError if any of these ``SimCluster`` arguments is invalid."""
     if isinstance(servers, bool) or not isinstance(servers, int) or servers < 1:
         raise ConfigError(f"servers must be a positive integer, got {servers!r}")
     if isinstance(seed, bool) or not isinstance(seed, int):
@@ -70,11 +63,7 @@ def check_cluster(servers: Any, seed: Any, fsm: Any, config: Any, policy: Any, p
 
 
 def check_fsm_factory(fsm: Any) -> None:
-    """Check that ``fsm`` creates a new state machine on every call.
-
-    Raises:
-        ConfigError: If ``fsm()`` fails, does not return an ``FSM``, or returns the same object twice.
-    """
+    """Check that ``fsm`` creates a new state machine on every call."""
     if isinstance(fsm, FSM):
         raise ConfigError(f"fsm must be a state machine class or factory function, got the instance {fsm!r}")
     try:

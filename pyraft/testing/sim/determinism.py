@@ -1,7 +1,7 @@
 """The determinism guard, which rejects real time, threads and randomness inside a simulation.
 
-Using any of them would make two runs of the same seed differ, or block a task without the scheduler's
-knowledge. While simulated tasks run, the functions listed in ``_PATCHES`` are replaced with guards. The
+Using any of them would make two runs of the same seed differ, or block a task (a simulated thread) without the
+scheduler's knowledge. While tasks run, the functions listed in ``_PATCHES`` are replaced with guards. The
 guards allow calls from other threads, from ``logging``, from imports, from the simulator itself, and calls
 that the standard library makes for its own purposes. Application code may create locks, and gets simulated ones.
 
@@ -87,7 +87,6 @@ def register_thread(task: GuardedTask) -> None:
 
 
 def unregister_thread() -> None:
-    """Stop applying the guards to the current thread."""
     _task_by_thread.pop(get_ident(), None)
 
 
@@ -105,6 +104,7 @@ def _without_seed(arguments: tuple[Any, ...]) -> bool:
 
 
 def _guard(name: str, original: Any, advice: str, applies: Callable[[tuple[Any, ...]], bool] | None) -> Any:
+    """Return the replacement for ``original``. With ``applies``, it checks only calls whose arguments match."""
     if isinstance(original, type):
         return _GuardedType(name, original, advice)
 
@@ -241,7 +241,7 @@ _GUARD_BY_ID = {id(original): guard for owner, _, original, guard in _PATCHES if
 _LOCK_IDS = id(threading.Lock), id(threading.RLock)
 
 _lock = _thread.allocate_lock()
-_simulations = 0
+_simulations = 0  # the number of calls to install_guards that have not been undone
 
 
 def find_imported_names(modules: Iterable[str], only_locks: bool = False) -> list[_Patch]:
@@ -277,7 +277,6 @@ def install_guards(imported_names: Iterable[_Patch]) -> None:
 
 
 def remove_guards(imported_names: Iterable[_Patch]) -> None:
-    """Undo one call to ``install_guards``."""
     global _simulations
     with _lock:
         _simulations -= 1
@@ -316,7 +315,7 @@ def _revert_patches(patches: Iterable[_Patch]) -> None:
 def collection_paused() -> Iterator[None]:
     """Pause the garbage collector, whose timing depends on what the process did earlier.
 
-    A finalizer that ran on a task would take steps, and so change the run.
+    A finalizer that ran on a task could switch threads and advance the clock, and so change the run.
     """
     was_enabled = gc.isenabled()
     gc.disable()

@@ -1,14 +1,18 @@
-"""The locks that application code gets from ``threading`` inside a simulation."""
+"""The locks that application code gets from ``threading`` inside a simulation, through ``determinism.py``.
+
+Only one task (a simulated thread) runs at a time, so blocking on a real lock would stop the whole simulation. A task
+that finds the lock taken therefore asks the scheduler to run other tasks until the lock is free.
+"""
 
 from threading import Lock, get_ident
 
 from .tasks import SchedulerView, SimTask, SimulationError
 
-_PATIENCE = 60  # virtual seconds
+_MAX_WAIT_SECONDS = 60  # virtual seconds after which a wait without a timeout fails the run
 
 
 class ApplicationLock:
-    """A ``Lock`` or ``RLock`` that waits in virtual time. Taking a free lock is not a switch point.
+    """A ``Lock`` or ``RLock`` that waits in virtual time. Taking a free lock never switches tasks.
 
     It wraps a real lock, because it may outlive the simulation and be used by real threads.
     """
@@ -17,7 +21,7 @@ class ApplicationLock:
         self._scheduler = scheduler
         self._is_reentrant = is_reentrant
         self._lock = Lock()
-        self._owner: SimTask | int | None = None
+        self._owner: SimTask | int | None = None  # a task, or the identifier of a real thread
         self._depth = 0
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
@@ -25,7 +29,7 @@ class ApplicationLock:
         if not (self._is_reentrant and self._owner == caller):
             if blocking and isinstance(caller, SimTask) and isinstance(self._owner, SimTask):
                 self._wait(caller, self._owner, timeout)
-                blocking, timeout = False, -1
+                blocking, timeout = False, -1  # The wait is over, so only try the real lock.
             if not self._lock.acquire(blocking, timeout):
                 return False
         self._owner = caller
@@ -58,8 +62,9 @@ class ApplicationLock:
 
     def _wait(self, caller: SimTask, owner: SimTask, timeout: float) -> None:
         scheduler = self._scheduler
-        # A check that runs between two steps cannot wait. Short waits do not count a pause of the server.
-        for _ in range(0 if scheduler.preemption_suspended else _PATIENCE):
+        # While ``preemption_suspended``, the simulator itself is the caller and cannot wait, so fail at once. Otherwise
+        # wait a second at a time, so that a long freeze of the server uses up only one of the attempts.
+        for _ in range(0 if scheduler.preemption_suspended else _MAX_WAIT_SECONDS):
             until = scheduler.time + (1.0 if timeout < 0 else timeout)
             if scheduler.wait_until(lambda: not self.locked(), until) or timeout >= 0:
                 return
@@ -70,5 +75,5 @@ class ApplicationLock:
         )
         scheduler.fail(error)
         if not scheduler.preemption_suspended:
-            scheduler.park()  # The driver raises the error, so it does not become the result of a command.
+            scheduler.park()  # Never resume: the test raises the error, and it must not become a result.
         raise error

@@ -75,17 +75,14 @@ class SimNetwork:
     The project's own tests use a subclass that also loses, delays and holds back chosen messages.
 
     Attributes:
-        conditions: The latency and reliability of all links.
         counts: Counters of messages that were sent, lost, duplicated and so on. "again" counts the calls to
             ``deliver_again``.
         streams_opened: The number of pipelines opened, by sender address.
-        snapshot_chunk_bytes: The size of a snapshot chunk.
-        journal: An optional observer of message deliveries.
         call_filter: An optional function that makes each unary RPC on the caller's thread, and may fail it. It
             receives the request and a function that sends it.
         on_receive: An optional observer of each request that reaches a server, with its source and destination.
         is_tampered_with: Whether a fault is losing or delaying chosen messages, so that no link is healthy.
-        has_proxies: Whether the servers only advertise their addresses, and so check for a duplicate ID.
+        has_proxies: Whether the transports report ``listens_there`` as False, so that servers check for a duplicate ID.
     """
 
     def __init__(self, scheduler: Scheduler, watchers: Iterable[NetworkWatcher] = ()) -> None:
@@ -230,7 +227,6 @@ class SimNetwork:
         return self._transports.get(transport.local_address) is transport
 
     def serving(self, address: str) -> SimTransport | None:
-        """Return the transport that is serving at ``address``, or None."""
         transport = self._transports.get(address)
         return transport if transport is not None and transport.is_serving else None
 
@@ -281,7 +277,6 @@ class SimNetwork:
         return message
 
     def track_delivery(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
-        """Wrap the delivery callback ``arrive`` so that it notifies the journal, if there is one."""
         return arrive if self.journal is None else self.journal.follow(message, arrive)
 
     def send(
@@ -329,11 +324,6 @@ class SimTransport(Transport):
     carries_questions = True  # supports application RPCs (Raft.ask)
 
     def __init__(self, network: SimNetwork, runtime: SimRuntime, address: str) -> None:
-        """Bind the transport to ``address``.
-
-        Raises:
-            TransportError: If a running server already uses the address.
-        """
         self.network = network
         self.runtime = runtime
         self._address = address
@@ -361,7 +351,6 @@ class SimTransport(Transport):
 
     @property
     def is_receiving_snapshot(self) -> bool:
-        """Whether the handler is currently processing a snapshot."""
         return bool(self._snapshots_in)
 
     def serve(self, handler: RpcHandler) -> None:
@@ -398,14 +387,18 @@ class SimTransport(Transport):
         return call.outcome
 
     def _resolved(self, peer: Server, request: AnyRequest | None) -> Server:
-        """Return ``peer`` with the address of the server that a connection reaches, which checkers then credit."""
+        """Return ``peer`` with the address that the connection really reaches, which a fault may have redirected."""
         resolve = self.network._resolve
         if resolve is None:
             return peer
         return replace(peer, address=resolve(self._address, peer.address, request))
 
     def _has_live_connection(self, call: SimCall) -> bool:
-        """Replace a dead connection at the cost that real transports pay: a probe if it is idle, or else the call."""
+        """Return whether ``call`` can be sent, after ``kill_connections`` may have silently killed its connection.
+
+        A real transport trusts a connection for ``PROOF_SECONDS``, so a call within that time is lost. A later call
+        waits ``PROBE_SECONDS`` for a probe to fail, and then uses a new connection (``transport/_health.py``).
+        """
         died_at = self._died_at.pop(call.dst, None)
         if died_at is None:
             return True
@@ -536,7 +529,9 @@ class SimTransport(Transport):
         return [*resets, partial(self.check_leader, address)]
 
     def check_leader(self, address: str, is_firewalled: bool = False) -> None:
-        """Connect to ``address``, which has reset a connection, if it is the leader's. Safe to call between steps.
+        """Simulate ``ExitProbe`` after a reset from ``address``. Safe to call from a timer of the scheduler.
+
+        If the address is the leader's and refuses a new connection, tell the handler that its leader is gone.
 
         Args:
             is_firewalled: Whether the connection is refused even if the server is running.
@@ -562,9 +557,7 @@ class SimTransport(Transport):
 
     @property
     def has_dead_snapshot_stream(self) -> bool:
-        """Whether this transport is sending a snapshot over a dead connection."""
         return self.is_serving and any(not stream.is_alive for stream in self._snapshots_out)
 
     def forget_stream(self, stream: SimPipeline) -> None:
-        """Unregister a stream that has ended."""
         self._streams.pop(stream, None)

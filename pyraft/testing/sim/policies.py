@@ -1,8 +1,8 @@
 """Scheduling policies, which choose the simulated thread that runs next.
 
-The scheduler consults its policy at every switch point. Random choice finds most races. The priority policy
-finds races that need one thread to be delayed for a long time. The sticky policy usually lets the current
-thread continue, as a real machine does.
+The scheduler consults its policy at every *switch point*: whenever a task (a simulated thread) uses its runtime, store
+or transport. Random choice finds most races. The priority policy finds races that need one thread to be delayed for a
+long time. The sticky policy usually lets the current thread continue, as a real machine does.
 """
 
 import random
@@ -157,7 +157,6 @@ POLICIES: dict[str, type[Policy]] = {kind.name: kind for kind in (RandomPolicy, 
 
 
 def draw_policy(rng: random.Random) -> Policy:
-    """Return a randomly chosen policy with random parameters."""
     kind = rng.random()
     if kind < 0.4:
         return RandomPolicy()

@@ -1,4 +1,9 @@
-"""RPCs over the simulated network: unary calls, append pipelines and snapshot transfers."""
+"""RPCs over the simulated network: unary calls, append pipelines and snapshot transfers.
+
+``SimTransport`` creates one object for each call, pipeline or transfer. Messages arrive through the scheduler's timers,
+which run *between steps*: outside any task (simulated thread), where nothing may block. An arrival therefore spawns a
+task on the receiving server. ``scheduler.switch()`` and ``runtime.enter()`` let other tasks run.
+"""
 
 import zlib
 from abc import ABC, abstractmethod
@@ -36,7 +41,7 @@ from .runtime import SimRuntime, SimSignal
 from .scheduler import Scheduler
 
 RpcResult = Response | RaftError
-ResponseObserver = Callable[[object], None] | None
+ResponseObserver = Callable[[object], None] | None  # lets a test see the response to one request arrive
 
 _PROBE_SECONDS = 10.0
 """Idle time after which the real transports send a keepalive, which a restarted peer rejects with a reset."""
@@ -110,7 +115,7 @@ class TransportView(Protocol):
 
 
 def encode_result[R](encode: Callable[[R], bytes], result: R | RaftError) -> tuple[bool, bytes]:
-    """Encode a response or an error as ``(is_error, payload)``."""
+    """Encode a response or an error as ``(is_error, payload)``. The first byte of an error gives its class."""
     if isinstance(result, UnsupportedProtocolError):
         return True, b"U" + str(result).encode()
     if isinstance(result, RaftError):
@@ -121,7 +126,6 @@ def encode_result[R](encode: Callable[[R], bytes], result: R | RaftError) -> tup
 def decode_result[R](
     network: NetworkView, decode: Callable[[bytes], R], is_error: bool, payload: bytes
 ) -> R | RaftError:
-    """Decode the output of ``encode_result``."""
     if not is_error:
         return network.decode_cached(decode, payload)
     text = payload[1:].decode()
@@ -378,7 +382,7 @@ class SimPipeline(_Stream, AppendPipeline):
 
     def _on_response(self, is_error: bool, payload: bytes) -> None:
         result = decode_result(self._network, PIPELINE.decode_response, is_error, payload)
-        # A script may deliver a response twice.
+        # A fault may deliver a response twice, so the queue can be empty.
         if self._observers and (observe := self._observers.popleft()) is not None:
             observe(result)
         if self._ended or self._failure:

@@ -136,7 +136,7 @@ class SimRuntime(Runtime):
 
     def after_callers(self, call: Callable[[], None]) -> bool:
         scheduler = self.scheduler
-        draw = scheduler.draw_caller_delay
+        draw = scheduler.draw_caller_delay  # set by a fault that makes the application threads slow
         if draw is None or scheduler.preemption_suspended:
             return False
         self.enter()  # the fault may be healed during this switch
@@ -232,8 +232,8 @@ class SimInbox(Inbox):
         self._queue: deque[Any] = deque()
         self._dispose: Callable[[Any], None] | None = None
         self._waiter: SimTask | None = None
-        self._overdue: float | None = None
-        self._overdue_left = 0
+        self._overdue: float | None = None  # the deadline that was found to have passed
+        self._overdue_left = 0  # the number of queued events to deliver before ``take`` returns None
 
     def put(self, event: Any) -> None:
         runtime = self._runtime
@@ -309,6 +309,7 @@ class SimLock(AbstractContextManager[Any]):
             self._check_deadlock(task)
             task.waits_for = self  # Set after the check, because ``is_held`` must never find a cycle.
             self._waiting.append(task)
+            # If a fault delays the owner, the checks of timing must excuse this task for the same time.
             held_before = owner.held_for(scheduler.time)
             scheduler.park(None, runtime.group)
             task.inherit_delay(owner.held_for(scheduler.time) - held_before)

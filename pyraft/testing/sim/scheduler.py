@@ -1,8 +1,9 @@
 """The deterministic scheduler, which runs simulated threads one at a time on a virtual clock.
 
-Only the task that holds the run token executes. At each switch point, the scheduler's policy may pass the
-token to another runnable task. When no task can run, the virtual clock jumps to the next timer. A seed
-therefore determines the entire schedule.
+A *task* is a simulated thread, and only the task that holds the run token executes. Each use of a runtime, store or
+transport is a *switch point*, at which the scheduler's policy may pass the token to another runnable task. A *step* is
+the work from one switch point to the next. When no task can run, the virtual clock jumps to the next timer. A seed
+therefore determines the entire schedule. A task is *parked* while it waits, and *held* while a fault suspends it.
 
 The thread that creates the ``Scheduler``, usually a test, is the driver. All tasks are paused while the
 driver runs. The simulation advances while the driver waits, for example in ``Scheduler.sleep`` or for a
@@ -44,9 +45,7 @@ class Scheduler:
 
     Attributes:
         time: The true virtual time in seconds. Servers observe it through their own clocks.
-        steps: The number of scheduling steps so far.
         digest: A hash of all decisions. Identical runs have identical digests.
-        current: The running task.
         world: The group of the tasks that belong to no server, such as clients and faults.
         failure: The first error, which the driver raises.
         preemption_suspended: Whether line preemption is suspended because the simulator itself is calling
@@ -83,20 +82,20 @@ class Scheduler:
         self.policy.seed(self.random("schedule"))
         self.lines = LinePreemption(self, preempt_lines) if preempt_lines > 0 else None
         self._workers = fastest_worker_pool(self) if may_share_thread else ThreadWorkerPool()
-        self._streams: dict[str, int] = {}
+        self._streams: dict[str, int] = {}  # the number of calls to fresh_random, by name
         self._runnable: list[SimTask] = []
         self._tasks: dict[int, SimTask] = {}
         self._spawned = 0
         # A heap of (time, sequence number, task, the task's serial) or (time, sequence number, callback, -1).
         self._timers: list[tuple[float, int, Any, int]] = []
         self._timer_number = 0
-        self._rules: dict[object, Callable[[SimTask], bool]] = {}
-        self._watches: list[tuple[SimTask, Callable[[], object]]] = []
+        self._rules: dict[object, Callable[[SimTask], bool]] = {}  # the hold rules, by owner
+        self._watches: list[tuple[SimTask, Callable[[], object]]] = []  # the tasks in wait_until
         self._driver_ready = False
         self._stuck: dict[int, SimTask] = {}  # abandoned tasks, by thread identifier
         self._guarded_modules: list[str] = []
         self._imported_names: list[Any] = []
-        self._killer: SimTask | None = None
+        self._killer: SimTask | None = None  # the task to resume once a killed task has unwound
         self._driver = SimTask(self, 0, "driver", self.world, lambda: None, False)
         self._driver.ident = get_ident()
         self.current: SimTask = self._driver
@@ -212,7 +211,6 @@ class Scheduler:
 
     @property
     def is_holding(self) -> bool:
-        """Whether any hold rule is active."""
         return bool(self._rules)
 
     def kill(self, group: TaskGroup) -> None:
@@ -266,11 +264,9 @@ class Scheduler:
         self.events.append((self.time, self.current.name, *event))
 
     def mix(self, number: int) -> None:
-        """Mix ``number`` into the digest."""
         self.digest = ((self.digest ^ number) * _FNV_PRIME) & _MASK
 
     def stacks(self) -> str:
-        """Return the stack traces of all tasks."""
         parts = []
         for task in self._tasks.values():
             state = "runnable" if task.slot >= 0 else "held" if task.wants_to_run else "waiting"
@@ -381,7 +377,7 @@ class Scheduler:
             raise Killed
 
     def _run_guarded(self, next_task: SimTask) -> None:
-        """Run tasks, starting with ``to``, with the guards installed until control returns to the driver."""
+        """Run tasks, starting with ``next_task``, under the guards of ``determinism.py`` until the driver resumes."""
         # Tasks may replace the list with a longer one; remove exactly the guards that were installed.
         imported_names = self._imported_names
         install_guards(imported_names)

@@ -30,7 +30,7 @@ class SimServer:
         fsm_error: An exception that the state machine raises instead of applying commands, or None.
     """
 
-    # Whether, from the next start on, its leaders act as if they knew no admissions.
+    # If set, the server neither obtains nor grants admissions from its next start on, as with hashicorp/raft.
     _skips_admission = False
 
     def __init__(self, id: str, disk: SimDisk, clock: SimClock) -> None:
@@ -57,7 +57,7 @@ class SimServer:
         self.fsm_delay = 0.0
         self.restore_delay = 0.0
         self.fsm_error: BaseException | None = None
-        self._fails_restores = False
+        self._fails_restores = False  # whether the state machine raises an error at the end of each restore
         # Signals of the clients that are waiting for a response from this incarnation.
         self.callers: dict[SimSignal, None] = {}
 

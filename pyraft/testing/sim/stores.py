@@ -3,6 +3,9 @@
 Snapshots are stored atomically, but can be corrupted later. The real store writes a snapshot under a
 temporary name, syncs it, renames it and syncs the directory. A power loss therefore only determines whether a
 snapshot that was being closed exists afterward.
+
+A *switch point* is a call of ``runtime.enter()``, at which the scheduler may run another thread. A *crash point*
+(``pass_point``) is a place at which ``SimCluster.crash_at`` can crash the server.
 """
 
 import io
@@ -154,7 +157,7 @@ class MinimalSimStore(LogStore, StableStore):
 class SimStore(MinimalSimStore):
     """A store that behaves like ``LMDBStore``: it has the optional methods, and each write is one commit."""
 
-    _staged = 0
+    _staged = 0  # the commit index to store with the next entries
 
     def get_logs(self, first: int, last: int, max_bytes: int) -> list[Log]:
         self._enter()
@@ -189,7 +192,6 @@ class SimStore(MinimalSimStore):
         )
 
     def configuration_indexes(self) -> tuple[int, ...]:
-        """Return the indexes of the configuration entries in the log, in ascending order."""
         self._enter()
         return self._disk.configuration_indexes
 

@@ -1,4 +1,9 @@
-"""Simulated threads (tasks), which the scheduler runs one at a time."""
+"""Simulated threads (tasks), which the scheduler runs one at a time.
+
+A task runs only while it has the *run token*. The *driver* is the real thread that has created the scheduler, usually
+a test. A task is *parked* while it waits, and *held* while a fault's rule (``Scheduler.hold``) or a simulated delay
+suspends it. Each task adds up the time for which it was held, so that the checks of timing can excuse that time.
+"""
 
 import ctypes
 import logging
@@ -12,7 +17,7 @@ from typing import Any, Protocol
 from ...runtime.threads import Task
 from .determinism import current_task
 
-_MASK = (1 << 64) - 1  # truncates a digest to 64 bits
+_MASK = (1 << 64) - 1  # truncates the hash of a run's decisions to 64 bits
 
 
 class Killed(BaseException):
@@ -53,7 +58,6 @@ class TaskGroup:
         self.watch: Callable[[], None] | None = None
 
     def check_alive(self) -> None:
-        """Raise ServerDownError if the group has been killed."""
         if self.dead:
             raise ServerDownError(
                 f"{self.name} has crashed; objects from that incarnation can no longer be used"
@@ -79,7 +83,6 @@ class DriverToken:
         self._lock.acquire()
 
     def release(self) -> None:
-        """Allow the driver to run."""
         self.is_released = True
         self._lock.release()
 
@@ -121,7 +124,7 @@ class LineHooks(Protocol):
 
 
 class OwnedLock(Protocol):
-    """The part of a lock that tells for whom a task waits."""
+    """The part of ``SimLock`` that tells which task holds it."""
 
     _owner: SimTask | None
 
@@ -159,8 +162,7 @@ class SimTask(Task):
     """A simulated thread.
 
     Attributes:
-        number: The task's position in creation order, which identifies it in the digest.
-        group: The group that the task is killed with.
+        number: The task's position in creation order, which identifies it in the hash of the run's decisions.
         is_internal: Whether this is one of pyraft's own threads, which must not block on pyraft's futures.
         worker: The worker that runs the task. The driver has none.
     """
@@ -211,7 +213,6 @@ class SimTask(Task):
         self.was_ever_held = True
 
     def end_hold(self, now: float) -> None:
-        """Record that one hold rule or delay has ended."""
         self._held_by -= 1
         if not self._held_by:
             self._held_before += now - self._held_since
@@ -260,7 +261,6 @@ class SimTask(Task):
         return scheduler.task_ended(self)
 
     def new_lock(self, is_reentrant: bool) -> object:
-        """Return a lock for application code."""
         return self._scheduler.new_lock(is_reentrant)
 
     def reject(self, message: str, label: str) -> None:

@@ -1,13 +1,12 @@
 """The workers that run simulated tasks: real threads or greenlets.
 
-By default, each task runs on a real thread that blocks until it receives the run token. If the greenlet
-package is installed, all tasks can instead share one real thread. Switching then avoids the kernel, and the
-run is identical step for step. The driver keeps its own thread, so it can still handle Ctrl-C and detect a
-stuck task.
+A task is a simulated thread. By default, each task runs on a real thread that blocks on a lock, its *run token*, until
+the previous task releases that lock. If the greenlet package is installed, all tasks can instead share one real thread,
+and a run token is a greenlet. Switching then avoids the kernel, and the run is identical step for step. The *driver*,
+which is the test that runs the simulation, keeps its own thread, so it can still handle Ctrl-C and detect a stuck task.
 
 Greenlets are not used with users' state machines, because all servers would share any ``threading.local``.
-They are not used with line preemption either, which tracks tasks by thread (see
-``line_preemption.py``).
+They are not used with line preemption either, which tracks tasks by thread (see ``line_preemption.py``).
 """
 
 import os
