@@ -1,7 +1,7 @@
 """Derive certificates from the secret that the members share. Only a program that uses a secret imports this.
 
-The CA's key and name are a wire format, because members of different releases must trust each other.
-docs/design/wire.md specifies both.
+Every member derives the same certificate authority (CA) from the secret, and issues itself a certificate. The CA's key
+and name are a wire format, because members of different releases must trust each other. See docs/design/wire.md.
 """
 
 import hmac
@@ -25,7 +25,7 @@ _CURVE_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC63255
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)  # This means "never" (RFC 5280, 4.1.2.5).
 _MIN_DISTINCT_BYTES = 17
-"""Of 32 random bytes, fewer are distinct with a probability below 1e-13."""
+"""A secret with fewer distinct bytes is rejected. For 32 random bytes, that has a probability below 1e-13."""
 _MAX_SECRETS = 8
 _KEY_USAGES = (
     *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"),

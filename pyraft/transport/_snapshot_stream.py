@@ -36,8 +36,6 @@ A Go server restores the snapshot before it responds.
 
 
 class SnapshotSender:
-    """The sending side of a snapshot transfer."""
-
     def __init__(
         self,
         runtime: Runtime,
@@ -60,8 +58,8 @@ class SnapshotSender:
         self._runtime = runtime
         self._request = request
         self._source = source
-        self._timeout = self.credit_timeout = timeout
-        self.has_stalled = False
+        self._timeout = self.credit_timeout = timeout  # A transport may increase credit_timeout.
+        self.has_stalled = False  # Whether the transfer failed because no credit arrived in time.
         self._is_canceled = is_over
         self.chunk_bytes = chunk_bytes
         self._inbox: Inbox = runtime.inbox(what)

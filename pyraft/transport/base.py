@@ -124,6 +124,9 @@ class AppendPipeline(ABC):
         """
 
 
+# ── Helpers with which the core calls a transport and checks its responses ──
+
+
 @contextmanager
 def transport_errors(transport: Transport) -> Iterator[None]:
     """Convert an ``OSError`` raised by ``transport`` to ``TransportError``.
@@ -141,8 +144,7 @@ def transport_errors(transport: Transport) -> Iterator[None]:
 def of_network(transport: Transport, error: OSError) -> TransportError:
     """Return the ``TransportError`` for a network ``error`` that ``transport`` raised.
 
-    This is the conversion that ``transport_errors`` performs, for hot paths where a context manager is too
-    slow.
+    Hot paths call this directly, because the context manager ``transport_errors`` is too slow for them.
     """
     return TransportError(f"network error in {type(transport).__name__}: {error!r}")
 
@@ -164,7 +166,6 @@ class OtherClusterError(WrongServerError, NotDeliveredError):
 
 
 def describe_other_cluster(peer: Server) -> str:
-    """Return the message about a server of another cluster at the address of ``peer``."""
     return (
         f"expected {peer.id} at {peer.address}, but another cluster answers at this address. Check the "
         "address and what its host name resolves to"
@@ -192,7 +193,8 @@ def check_answer(transport: Transport, peer: Server, response: AnyResponse) -> N
     """Check that ``response`` came from ``peer``, and drop the connections to ``peer`` if it did not.
 
     Otherwise the transport would keep its connection to the wrong server indefinitely, even after the host
-    name resolves to the right one. A ``foreign`` response drops them too, but is left to the leader to report.
+    name resolves to the right one. A response that reports a ``foreign`` log also drops the connections, but raises
+    nothing, because the leader reports it.
 
     Raises:
         WrongServerError: A different server responded.
@@ -230,7 +232,6 @@ def check_newcomers(
 
     Args:
         check_address: The transport's ``check_address`` method.
-        configuration: The proposed configuration.
         known: The current configuration. Its IDs and addresses are not checked, so that a working cluster can
             always change its membership.
 

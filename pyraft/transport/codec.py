@@ -1,7 +1,7 @@
 """The encoding of single messages for custom transports.
 
 A message is a type byte followed by the msgpack map that ``TcpTransport`` sends. A response has the type of
-its request plus ``_RESPONSE``.
+its request plus ``_RESPONSE``, and an error has the type ``_ERROR``.
 """
 
 from io import BytesIO

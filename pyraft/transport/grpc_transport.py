@@ -128,9 +128,8 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         host, port = split_address(bind, "bind")
         advertised = check_advertised(bind, advertise)
         check_member_port(bind, "bind", tls)
-        self.lacks_tls_setting = tls is None  # A Server that demands tokens refuses such a transport.
+        self.lacks_tls_setting = tls is None  # A Server with bearer tokens needs TLS or tls=False.
         tls = checked_tls(tls)
-        # True if the transport is bound to the same address that it advertises to its peers.
         self.listens_there = advertised == bind
         name = f"pyraft-grpc-{bind}"
         super().__init__(name, _MAX_WORKERS)
@@ -201,7 +200,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             code = error.code()
             channel.record(code)
             if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                if is_heartbeat:  # The next one does not wait for a probe.
+                if is_heartbeat:  # Heartbeats never probe a connection, so probe it in the background.
                     with suppress(RuntimeError):  # The transport is closed, or no thread can be started.
                         self._workers.submit(connections.check, channel)
                 raise TransportError(f"{label}: no response within {timeout:g} s") from error
@@ -271,7 +270,6 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         timeout: float,
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
-        # ``is_over`` returns True when the caller wants to cancel the transfer.
         label = f"snapshot to {peer.id} at {peer.address}"
         first = encode_install_snapshot(request)
         connections = self._connect(peer)
@@ -283,7 +281,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
 
         sender = SnapshotSender(self._runtime, label, request, source, timeout, check_connection_and_canceled)
         if peer.address in self._stalled_uploads:
-            # gRPC reopens its window only every 2 MiB, so a narrow link looks like a peer that reads nothing.
+            # gRPC reopens its flow-control window only every 2 MiB, so a slow link looks like a stall. Wait longer.
             sender.credit_timeout *= RESPONSE_TIMEOUT_FACTOR
         channel = self._acquire(label, connections, Lane.BULK, min(timeout, MAX_PROBE_SECONDS))
         try:
@@ -363,7 +361,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         finally:
             for inbox in inboxes:
                 inbox.put(None)
-            for task in tasks:  # gRPC needs their slots, and they must not outlive a shutdown.
+            for task in tasks:  # Free the threads for gRPC, and leave none behind at a shutdown.
                 task.join()
 
     def _is_raft_server(self, channel: Channel, request: Request, timeout: float) -> bool:
@@ -569,7 +567,8 @@ def _untraced(new_channel: Callable[..., grpc.Channel]) -> Callable[..., grpc.Ch
 
 def _lane(request: Request) -> Lane:
     if isinstance(request, AppendEntriesRequest):
-        # A size probe, which has no term, must not queue behind entries, nor block the heartbeats if it is lost.
+        # With a padded request for term 0, the leader tests whether large packets arrive (core/leader/give_way.py).
+        # It must not queue behind entries, nor block the heartbeats if it is lost, so it gets its own connection.
         if not request.term and (request.entries or request.outcomes):
             return Lane.APART
         return Lane.BULK if request.entries else Lane.CONTROL

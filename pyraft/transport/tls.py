@@ -30,7 +30,7 @@ _SECRET_CA = re.compile(rb"\x1epyraft secret [0-9a-f]{16}\Z")
 MEMBER_NAME = "pyraft"
 """The name in every certificate that is derived from a secret."""
 
-Stamp = tuple[int, int, int, int] | None
+Stamp = tuple[int, int, int, int] | None  # Changes whenever a file does; see file_stamp.
 
 _RELOAD_INTERVAL = 60.0  # Seconds between file checks while no new connections are made.
 _MIN_RELOAD_INTERVAL = 1.0  # Minimum seconds between file checks triggered by new connections.
@@ -41,9 +41,7 @@ _HOUR = 60 * 60
 _DAY = 24 * _HOUR
 _EXPIRY_WARNING_DAYS = 21
 _SHORT_LIVED_DAYS = 3
-"""The maximum lifetime of a short-lived certificate, for which warnings start in the last quarter of its
-life.
-"""
+"""The maximum lifetime of a short-lived certificate, for which warnings start in the last quarter of its life."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +89,6 @@ class Tls:
         Raises:
             ConfigError: The secret is anything else, such as a path or a placeholder, or a host is not a string.
         """
-
         secrets = parse_secrets(secret)
         names = (hosts,) if isinstance(hosts, str) else (*hosts,)
         if not all(isinstance(name, str) for name in names):
@@ -136,7 +133,6 @@ class Tls:
 
     def _naming(self, hosts: Iterable[str]) -> Tls:
         """Return settings from the same secrets, with a new certificate that also names ``hosts``."""
-
         names = (*self._hosts, *hosts)
         certificate, private_key, _ = issue(self._secrets, MEMBER_NAME, names)
         return replace(self, certificate=certificate, private_key=private_key, _hosts=names)
@@ -189,7 +185,6 @@ def load_secret(file: str | os.PathLike[str]) -> Tls:
     Raises:
         ConfigError: The file cannot be read, or contains anything but secrets.
     """
-
     if re.search("[0-9a-fA-F]{64}", os.path.basename(file)) and not os.path.exists(file):
         raise ConfigError("tls: expected the path of the secret's file, but got what looks like the secret")
     content = _read_bytes(Path(file))
@@ -200,7 +195,7 @@ def load_secret(file: str | os.PathLike[str]) -> Tls:
 
 
 def naming_hosts(tls: Tls, hosts: Iterable[str]) -> Tls:
-    """Return settings whose certificate also names ``hosts``, for clients such as curl. Only a secret allows that."""
+    """Add ``hosts`` to the certificate, for clients such as curl. Settings without a secret are returned unchanged."""
     return tls._naming(hosts) if tls._secrets else tls
 
 
@@ -243,7 +238,7 @@ def _read_bytes(file: Path) -> bytes:
 
 
 def _without_margins(pem: bytes) -> bytes:
-    """Remove the indentation of a copy from YAML, and whatever is not ASCII, such as the marks of joined files."""
+    """Remove the indentation that YAML adds, and non-ASCII bytes, such as byte order marks in concatenated files."""
     return re.sub(rb"(?m)^[ \t]+", b"", pem.decode("ascii", "ignore").encode())
 
 
@@ -322,7 +317,7 @@ def _present(context: ssl.SSLContext, tls: Tls) -> None:
         with _as_file(pem) as chain, _as_file(pem) as key_file:
             context.load_cert_chain(chain, key_file, password="")  # With a password, OpenSSL never prompts.
     except OSError as error:
-        # A harmless seek on a pipe hides OpenSSL's own error.
+        # If _as_file has used a pipe, a harmless failed seek (ESPIPE) takes the place of OpenSSL's own error.
         if not isinstance(error, ssl.SSLError) and error.errno != errno.ESPIPE:
             raise
         certificate = _label("the certificate", tls.files and tls.files[0])
@@ -350,7 +345,7 @@ def _as_file(pem: bytes) -> Iterator[str]:
             path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pyraft-tls-")), "pem")
             path.touch(mode=0o600)
             path.write_bytes(pem)
-        except OSError:  # The file system is read-only or full. Some builds of Python lack memfd_create.
+        except OSError:  # The file system is read-only or full. Use a pipe, as memfd_create may be absent.
             reader, writer = os.pipe()
             stack.callback(os.close, reader)
             with open(writer, "wb", buffering=0) as pipe:
@@ -436,7 +431,7 @@ class Certificates:
         self._files_checked_at = runtime.now()
         self._reload_error = ""  # Why the latest files could not be loaded.
         self._for_client = for_client
-        self._rejection = "" if for_client else _handshake_problem(tls)
+        self._rejection = "" if for_client else _handshake_problem(tls)  # Why peers would reject it.
         self._problems: tuple[str, ...] = ()
         self._expiry_checked_at = -inf
 
@@ -596,6 +591,7 @@ def _element(der: bytes, offset: int) -> tuple[int, int, int]:
 
 
 def _time(der: bytes, offset: int) -> tuple[int, str, int]:
+    """Parse the DER time at ``offset``, and return its Unix seconds, its date as text, and the offset after it."""
     tag, start, end = _element(der, offset)
     text = der[start:end].decode("ascii")
     if tag == 0x17:  # UTCTime has a two-digit year.

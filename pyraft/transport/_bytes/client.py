@@ -1,5 +1,6 @@
-"""The sending side of a ``BytesTransport``.
+"""The sending side of a ``BytesTransport``: single RPCs, pipelines and snapshots.
 
+``exchange`` sends one *frame* (``frames.py``) through the application's ``request`` method, and returns the response.
 Concurrent requests may overtake each other, so a pipeline or a snapshot has one frame in flight at a time.
 """
 
@@ -28,7 +29,7 @@ from .frames import MAX_FRAME_BYTES, decode_frame, encode_frame
 
 _BATCH_BYTES = 1024 * 1024
 _BATCH_MESSAGES = 64  # The longest list that MessageReader accepts.
-_MIN_BYTES_PER_SECOND = 10_000
+_MIN_BYTES_PER_SECOND = 10_000  # The slowest link that a pipeline's timeout allows for.
 _CHUNK_RETRIES = 4
 _ABORT_SECONDS = 1.0
 
@@ -118,7 +119,7 @@ class Pipeline(AppendPipeline):
         while self._queue and size < _BATCH_BYTES and len(batch) < _BATCH_MESSAGES:
             batch.append(encode_message(self._queue.popleft()))
             size += len(batch[-1])
-        # The leader closes a silent pipeline by its own timeout. This one only frees the threads.
+        # The leader closes a silent pipeline after a timeout of its own. This long timeout only frees the threads.
         timeout = DEAD_SECONDS + size / _MIN_BYTES_PER_SECOND
         responses = exchange(self._endpoint, self._peer, batch, timeout, self._ended)
         for position in range(len(batch)):
@@ -137,14 +138,15 @@ def send_snapshot(
 
     def send_chunk(number: int, data: bytes) -> InstallSnapshotResponse | None:
         """Send a chunk, and return the peer's response if it has one."""
-        # The peer has longer to respond to the empty last chunk. One long attempt would not notice a loss in time.
+        # An empty chunk ends the snapshot, and the peer may restore it before responding. Allow that time as further
+        # attempts, because a single long attempt would notice a lost request too late.
         retries = _CHUNK_RETRIES + (0 if data else RESPONSE_TIMEOUT_FACTOR)
         while True:
             try:
                 responses = exchange(
                     endpoint, peer, messages, timeout, ended, Transfer=transfer, Chunk=number, Data=data
                 )
-                # Repeat the chunk after the peer's error too, because the peer may notice the timeout first.
+                # An error response raises here and is retried too, because it may only report the peer's timeout.
                 return decode_response(responses, 0, InstallSnapshotRequest) if responses else None
             except TransportError:
                 if not retries or ended.done():
@@ -159,13 +161,13 @@ def send_snapshot(
                 if response := send_chunk(number, data):
                     sender.finish(response)
                     return
-                # Large chunks save round trips, but on a slow link they would exceed the timeout.
+                # Large chunks save round trips. Choose the size that the link carries in a quarter of the timeout.
                 fitting = len(data) * timeout / 4 / (endpoint.runtime.now() - started)
                 sender.chunk_bytes = int(min(max(fitting, CHUNK_BYTES), _BATCH_BYTES))
                 sender.grant_credit()
         except RaftError as error:
             sender.fail(str(error))
-        with suppress(Exception):  # If this is lost, the peer times out.
+        with suppress(Exception):  # If the abort is lost, the peer times out.
             abort = encode_frame(messages, Transfer=transfer, Abort=True)
             endpoint.request(peer.address, abort, _ABORT_SECONDS)
 

@@ -1,4 +1,8 @@
-"""The threads and the shutdown signal that both sides of a ``BytesTransport`` share."""
+"""The threads and the shutdown signal that the sending and the receiving side of a ``BytesTransport`` share.
+
+The *channel* is whatever the application's ``request`` method uses to move bytes. A *frame* is one encoded request or
+response. If it exceeds the channel's limit, it travels in *parts* (``parts.py``).
+"""
 
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
@@ -57,7 +61,7 @@ class Endpoint:
         def send(data: bytes) -> bytes:
             nonlocal is_first
             remaining = timeout if is_first else deadline - self.runtime.now()
-            # The first one is always sent, because a snapshot's abort follows the closing of the transport.
+            # Always send the first part, because a snapshot sender tells its peer to abort after the transport closes.
             if not is_first and (remaining <= 0 or any(future.done() for future in (self.closed, *stop))):
                 raise TransportError("the request timed out or was canceled between two parts")
             is_first = False
@@ -66,7 +70,6 @@ class Endpoint:
         return PartSender(send, limit).request(frame)
 
     def check_open(self) -> None:
-        """Raise ``NotDeliveredError`` if the transport is closed."""
         if self.closed.done():
             raise NotDeliveredError("the transport is closed")
 

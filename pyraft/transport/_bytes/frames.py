@@ -1,10 +1,11 @@
-"""The bytes of one request or response: a CRC-32 followed by a msgpack map, whose unknown keys are ignored.
+"""A *frame*: one request or response of a ``BytesTransport``, as a CRC-32 followed by a msgpack map.
 
 A request has a random ``ID``, ``TimeoutMs``, and a list of encoded ``Messages``. For a snapshot, it also has a
 random ``Transfer``, and either ``Abort`` or the number of a ``Chunk`` with its ``Data``, which is empty at the
 end. A response has the request's ID in ``ReplyTo``, and either ``Messages`` or ``Closed``.
 
-A sender whose channel has a lower limit adds it as ``MaxBytes``, and ``parts.py`` carries the larger frames.
+Unknown keys are ignored. If the application's channel carries less than ``MAX_FRAME_BYTES``, a request has that limit
+in ``MaxBytes``, and ``parts.py`` splits the larger frames.
 """
 
 from typing import Any

@@ -1,4 +1,8 @@
-"""The receiving side of a ``BytesTransport``, which runs on the application's threads."""
+"""The receiving side of a ``BytesTransport``, which runs on the application's threads.
+
+The application passes each incoming frame (``frames.py``) to ``Responder.handle``, which blocks until the Raft server
+has responded. A snapshot arrives as one frame per chunk, while a separate thread runs the handler that reads it.
+"""
 
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -24,7 +28,7 @@ class _Transfer:
 
     def __init__(self, endpoint: Endpoint, size: int, timeout: float) -> None:
         self.source = SnapshotReceiver(endpoint.runtime, size, self._on_consumed, timeout)
-        self.chunks = 0
+        self.chunks = 0  # The number of chunks received, and so the number of the next one.
         self.consumed: Future[None] = Future()  # Resolved when the handler starts to read the latest chunk.
         self.response: Future[Any] = Future()
 
@@ -46,8 +50,6 @@ class _Transfer:
 
 
 class Responder:
-    """The adapter from frames to an ``RpcHandler``."""
-
     def __init__(self, endpoint: Endpoint, handler: RpcHandler) -> None:
         self._endpoint = endpoint
         self._handler = handler
@@ -59,7 +61,7 @@ class Responder:
         """Return the response to a frame or a part, raising ``TransportError`` if ``data`` is neither."""
         messages, fields = decode_frame(data)
         self._endpoint.parts.expire()
-        if b"Offset" in fields:
+        if b"Offset" in fields:  # A part of a frame that was too large to send whole.
             return self._endpoint.parts.receive(fields, lambda frame: self._respond(*decode_frame(frame)))
         return self._respond(messages, fields)
 
@@ -111,7 +113,7 @@ class Responder:
                 self._transfers[id_] = transfer
                 if len(self._transfers) > _MAX_TRANSFERS:
                     self._transfers.pop(next(iter(self._transfers))).source.fail("replaced by a newer one")
-            if get_bool(fields, b"Abort"):  # This may overtake the first chunk.
+            if get_bool(fields, b"Abort"):  # An abort may arrive before the first chunk.
                 transfer.source.fail("the sender canceled the transfer")
                 return []
             if number == transfer.chunks == 0:

@@ -1,4 +1,9 @@
-"""The client side of the gRPC transport: pipelines and snapshot uploads."""
+"""The client side of the gRPC transport: pipelines and snapshot uploads.
+
+gRPC's *sender thread* takes a stream's requests from an iterator, and its *polling thread* receives the responses. A
+pipeline carries entries, or with the method ``HEARTBEATS`` the heartbeats that confirm reads. If its connection has not
+responded recently (``is_proven``), a harmless *probe* checks whether the connection is dead (``_health.py``).
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -65,7 +70,7 @@ class GrpcPipeline(AppendPipeline):
         self._on_error = on_error
         self._ended = False
         self._closed = False
-        self._in_flight: deque[None] = deque()  # A counter that two threads can change without a lock.
+        self._in_flight: deque[None] = deque()  # One item per unanswered request; needs no lock.
         self._probe: Any = None
         self._failure = ""
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
@@ -101,7 +106,7 @@ class GrpcPipeline(AppendPipeline):
         self._call.cancel()
 
     def _requests(self) -> Iterator[bytes]:
-        """Yield the requests to gRPC's sender thread, which would block forever without the None sentinel."""
+        """Yield the requests to gRPC's sender thread, until ``_stop_sending`` queues None to release that thread."""
         for data in iter(self._outbox.get, None):
             if not self._in_flight and not self._channel.health.is_proven:
                 self._probe = self._connections.start_check(
@@ -111,7 +116,7 @@ class GrpcPipeline(AppendPipeline):
             yield data
 
     def _one_at_a_time(self, requests: Iterator[bytes]) -> Iterator[bytes]:
-        """Make gRPC's sender thread wait for each response itself, which saves waking the reader twice."""
+        """Make gRPC's sender thread wait for each response itself, which saves waking the ``_read`` thread twice."""
         for data in requests:
             yield data
             with suppress(grpc.RpcError):  # _read() reports it.
@@ -160,8 +165,6 @@ class GrpcPipeline(AppendPipeline):
 
 
 class GrpcUpload:
-    """A snapshot upload to a peer."""
-
     task: Task | None = None  # An upload uses only gRPC's threads.
 
     def __init__(

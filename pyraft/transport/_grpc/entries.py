@@ -25,7 +25,7 @@ from .. import raft_transport_pb2 as pb
 _MIN_ENTRY_BYTES = 6
 """The minimum encoded size of an entry that has an index and a term."""
 _UNCHECKED_ENTRIES = 256  # This many entries are accepted regardless of the message size.
-_MAX_COMPARED_BYTES = 16 * 1024  # Encoding a larger entry again could cost more than it saves.
+_MAX_COMPARED_BYTES = 16 * 1024  # For a larger entry, the check in _keep_time may cost more than it saves.
 _LOG_TYPES = {int(member): member for member in LogType}
 
 _MAX_HEADER_BYTES = 4096
@@ -43,13 +43,13 @@ _recent_uvarint = lru_cache(maxsize=16)(uvarint)
 
 @lru_cache(maxsize=256)
 def _uint_field(tag: bytes, value: int) -> bytes:
-    """Encode an integer field, or the start of a field of ``value`` bytes. Protobuf omits both for 0."""
+    """Encode an integer field, or the tag and length of a bytes field. Protobuf omits the field if ``value`` is 0."""
     return tag + _recent_uvarint(value) if value else b""
 
 
 @lru_cache(maxsize=64)
 def _response_start(id_: str, addr: str, protocol_version: int, term: int) -> bytes:
-    """Return the header and the term. The cache takes the header's fields, which hash faster than it does."""
+    """Return the header and the term. The arguments are plain values, which hash faster than an ``RpcHeader``."""
     return header_field(RpcHeader(id_, addr, protocol_version)) + _uint_field(b"\x10", term)
 
 
@@ -113,8 +113,8 @@ def _keep_time(log: Log, parsed: pb.Log) -> None:
     """Give ``log`` the timestamp that protobuf has already parsed.
 
     The FSM thread needs the time of each batch's last entry, and finding it in ``log.encoded`` takes longer than
-    applying a command. The two parsers can disagree on an unusual encoding, which is left to ``Log``, because an
-    entry must have the same time when it is read from disk.
+    applying a command. An entry must have the same time when ``Log`` parses it from disk, but protobuf and ``Log`` can
+    disagree on an unusual encoding. The time is therefore kept only if encoding the entry again gives the same bytes.
     """
     stamp = parsed.appended_at
     seconds, nanos = stamp.seconds, stamp.nanos

@@ -14,7 +14,7 @@ from ..tls import Certificates, Tls, contexts
 _CONNECT_SECONDS = 1.5
 """The timeout of a connection attempt, which takes three round trips with TLS.
 
-It must not exceed ``PROOF_SECONDS`` in ``_health``.
+It must not exceed ``PROOF_SECONDS`` in ``_health``, the time for which a new connection is used without a probe.
 """
 _RARE_PINGS_MS = 2 * 60 * 60 * 1000
 
@@ -98,8 +98,7 @@ def channel_options(max_message_bytes: int, keepalive: float | None) -> _Options
 
 @contextmanager
 def quiet_core() -> Iterator[None]:
-    """Silence the gRPC core if it is initialized in this block, unless the environment configures its
-    logging.
+    """Silence the gRPC core if it is initialized in this block, unless the environment configures its logging.
 
     The core writes to standard error even in normal operation, for example ``Got goaway`` when a peer stops.
     Real failures are still reported through RPC errors. The core reads GRPC_VERBOSITY only during

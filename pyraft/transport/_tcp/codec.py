@@ -209,7 +209,6 @@ INSTALL_SNAPSHOT = _CALLS[InstallSnapshotRequest]
 
 
 def rpc_type(request: AnyRequest) -> RpcType:
-    """Return the RPC type of ``request``."""
     return _CALLS[type(request)]
 
 
@@ -227,7 +226,7 @@ def encode_request(request: AnyRequest) -> bytes:
         added = [_CLUSTER_ID + pack(cluster_id)] if cluster_id else []
         if generations:
             added.append(_GENERATIONS + pack(generations))
-        # The first byte of a map counts up to 15 keys, and these requests have at most 12.
+        # Add the keys to the encoded map. Its first byte counts up to 15 keys, and these requests have at most 12.
         data = b"".join((bytes((call.number, body[0] + len(added))), memoryview(body)[1:], *added))
     else:
         data = bytes((call.number,)) + body

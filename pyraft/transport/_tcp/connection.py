@@ -44,7 +44,7 @@ _MAX_RTO_MS = 5000
 
 By default the timeout doubles up to two minutes, during which a route that has recovered still appears dead.
 """
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER with a timeout of 0
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPALIVE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 """TCP keepalive settings: idle seconds, seconds between probes, and failed probes before the peer is dead."""
 
@@ -75,8 +75,6 @@ class _HandshakeAbortedError(ConnectionAbortedError, PossibleProtocolMismatchErr
 
 
 class TcpConnection:
-    """An inbound or outbound TCP connection."""
-
     has_begun_handshake = False  # whether the peer has sent any part of a TLS handshake
 
     def __init__(
@@ -97,10 +95,10 @@ class TcpConnection:
         self._timeout = timeout
         self._lock = runtime.lock()
         self._backlog: deque[bytes | memoryview] = deque()
-        self._writing = False
+        self._writing = False  # whether a thread is writing outside the lock, so that put() must queue
         self._aborted = False
         self._closed = False
-        self._expects_more = False  # whether the last timed receive filled its buffer
+        self._expects_more = False  # whether the last timed receive filled its buffer, so poll() is skipped
         self._sock = sock
         if sock is not None:
             self._prepare(sock)
@@ -125,6 +123,7 @@ class TcpConnection:
                 failures.append(error)
             else:
                 return ip
+        # Prefer any other error to a refusal, and a refusal to a missing route.
         raise min(failures, key=lambda e: (e.errno in _NO_ROUTE, isinstance(e, ConnectionRefusedError)))
 
     def _connect_to(self, ip: str, port: int, timeout: float) -> None:
@@ -387,7 +386,6 @@ def _wait_until_ready(sock: socket.socket, event: int, seconds: float) -> bool:
 
 
 def set_timeout(sock: socket.socket, option: int, seconds: float) -> None:
-    """Set the kernel timeout ``option`` of ``sock`` to ``seconds``."""
     microseconds = max(int(min(seconds, _MAX_TIMEOUT) * 1_000_000), 1)  # 0 would disable the timeout.
     value = divmod(microseconds, 1_000_000)
     try:
@@ -427,9 +425,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 class TlsConnection(TcpConnection):
-    """A ``TcpConnection`` encrypted with TLS. ``handshake`` must complete before any data is sent or
-    received.
-    """
+    """A ``TcpConnection`` encrypted with TLS. ``handshake`` must complete before any data is sent or received."""
 
     def __init__(
         self,
@@ -532,8 +528,7 @@ class TlsConnection(TcpConnection):
             super().send(encrypted, deadline)
         except ConnectionResetError, BrokenPipeError:
             # The peer may have rejected this side's certificate, which it reports only after the handshake.
-            # In that case, receive() raises an SSLError with the peer's TLS alert, which is a more useful
-            # error.
+            # In that case, receive() raises an SSLError with the peer's TLS alert, which is a more useful error.
             with suppress(TimeoutError, ConnectionResetError):
                 self.receive(_TLS_ALERT_SECONDS)
             raise

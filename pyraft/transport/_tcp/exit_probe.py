@@ -1,4 +1,8 @@
-"""The check of whether a peer's process has exited. It sends no data, so it works for every protocol over TCP."""
+"""The check of whether the leader's process has exited, so that a follower need not wait for its election timer.
+
+``NetworkTransport`` runs it when the leader's connection closes. If the leader's address refuses a new connection, the
+leader has probably exited. The check sends no data, so it works for every protocol over TCP.
+"""
 
 import errno
 from collections.abc import Callable
@@ -34,7 +38,7 @@ class ExitProbe:
             deadline = self._runtime.now() + _TIMEOUT
             try:
                 connection.connect(*resolve(self._resolver, self._address, deadline), deadline)
-                # An exiting process may close its listener last, which ends this connection too.
+                # An exiting process may close its listener last. Wait for it to end this connection, and try again.
                 while connection.receive(_TIMEOUT) and self._runtime.now() < deadline:
                     pass  # A gRPC server sends its settings first.
             except OSError as error:

@@ -1,4 +1,8 @@
-"""An incremental msgpack reader that limits the size and complexity of each message."""
+"""An incremental msgpack reader that limits the size and complexity of each message.
+
+AppendEntries has two fast paths. A small request is unpacked in one call. In a large request, the *batch decoder*
+(``unpack_commands``) reads the entries. Whatever a fast path cannot handle is put back and read value by value.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -61,8 +65,8 @@ class MessageReader:
         self._max_message_bytes = max_message_bytes
         # An entry takes at least one byte, so a request of this size cannot exceed the limit on entries.
         self._small_bytes = min(_SMALL_REQUEST_BYTES, max_message_bytes // _MIN_ENTRY_BYTES)
-        self._fed = 0
-        self._start = 0
+        self._fed = 0  # The bytes given to the unpacker so far.
+        self._start = 0  # The unpacker's position at the start of the current message.
         self._containers = 0
         self._unpacker = msgpack.Unpacker(
             raw=True,
@@ -94,7 +98,6 @@ class MessageReader:
 
     @property
     def has_more(self) -> bool:
-        """Whether unread data is buffered."""
         return self._fed > int(self._unpacker.tell())
 
     def value(self) -> Any:
@@ -188,6 +191,7 @@ class MessageReader:
             way. ``_any_append_entries`` then reads it or reports the error.
         """
         block, containers, rest = self.raw(size), self._containers, b""
+        # Counting is slow, so skip it if few bytes could start a list or a map.
         needs_count = len(block.translate(None, _OTHER_CODES)) > _UNCHECKED_CONTAINERS
         hook = self._count_container if needs_count else None
         try:

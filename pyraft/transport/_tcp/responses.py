@@ -47,7 +47,6 @@ def encode_append_response(response: AppendEntriesResponse) -> bytes:
 
 
 def foreign_field(response: AppendEntriesResponse | InstallSnapshotResponse) -> dict[str, bool]:
-    """Return the ``Foreign`` key, a pyraft extension, or an empty dict if the flag is not set."""
     return {"Foreign": True} if response.foreign else {}
 
 

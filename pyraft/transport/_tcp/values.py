@@ -13,7 +13,7 @@ _MAX_HEADER_BYTES = 4096
 """The maximum combined size in bytes of a server's ID and address."""
 _MAX_INT = 2**63 - 1
 
-Fields = dict[bytes, Any]
+Fields = dict[bytes, Any]  # A decoded Go struct. The get_ functions treat a missing or nil field as zero.
 
 
 _packers: list[Any] = []
@@ -126,8 +126,8 @@ def _decode_header(fields: Fields, sender: bytes) -> RpcHeader:
 
 _GO_EPOCH = 62_135_596_800
 """Seconds from Go's zero time, in year 1, to the Unix epoch."""
-_TIME = struct.Struct(">BqIh")
-_UTC = -1
+_TIME = struct.Struct(">BqIh")  # Go's timestamp: version, seconds, nanoseconds and zone offset.
+_UTC = -1  # The zone offset that stands for UTC.
 _GO_ZERO_TIME = _TIME.pack(1, 0, 0, _UTC)
 
 
@@ -173,7 +173,6 @@ def _nanoseconds(stamp: Any) -> int:
 
 
 def lineage_field(request: RequestVoteRequest | RequestPreVoteRequest) -> dict[str, bytes]:
-    """Return the ``Lineage`` key, a pyraft extension, or an empty dict if the request has no log checksum."""
     return {"Lineage": request.lineage} if request.lineage else {}
 
 
