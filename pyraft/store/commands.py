@@ -207,16 +207,16 @@ def purge_dead(name: str, id: int | None = None) -> bytes:
 
 
 def _take_job(name: str, max_attempts: int | None = None, backoff: float | None = None) -> bytes:
-    """Encode a ``take_item`` with a backoff in seconds, for a consumer that sends receipts.
+    """Encode a ``take_item`` with a backoff in seconds.
 
-    If the request has to wait, its result has a fifth field, True.
+    If the request has to wait, its result has a fifth field, True, which asks the consumer to send a ``_receipt``.
     """
     milliseconds = None if backoff is None else ceil(backoff * 1000)
     return _encode("take_job", name, _optional("max_attempts", max_attempts), milliseconds)
 
 
 def _receipt(name: str, ticket: int) -> bytes:
-    """Encode a consumer's confirmation that a granted item has reached it. The result is whether it holds it."""
+    """Encode a consumer's confirmation that an item has reached it. The result is whether it still has the grant."""
     return _encode("received", name, ticket)
 
 
@@ -382,7 +382,6 @@ def _check_backoff(backoff: Any) -> None:
 
 
 def _number(name: str, minimum: int = 0, maximum: int = LARGEST_NUMBER) -> Callable[[Any], None]:
-    """Return the check of an integer field."""
     return lambda value: _check_number(name, value, minimum, maximum)
 
 
@@ -399,12 +398,7 @@ def _fields(*checks: Callable[[Any], None]) -> Callable[[list[Any]], None]:
 
 
 class _Verb(NamedTuple):
-    """The definition of a verb.
-
-    Attributes:
-        version: The cluster version that the verb requires.
-        check: Raises an error unless the fields of a decoded command are valid.
-    """
+    """The cluster version that a verb requires, and a function that raises unless a decoded command is valid."""
 
     version: int
     check: Callable[[list[Any]], None]

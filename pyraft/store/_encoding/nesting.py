@@ -24,10 +24,7 @@ SCALAR_SIZES = (
     *[0] * 12,  # fixext, str, array, map
     *[1] * 0x20,  # negative fixint
 )
-"""The encoded size of a scalar, indexed by its first byte.
-
-The size is 0 if the value is not a scalar, or if the first byte does not determine its size.
-"""
+"""The encoded size of a scalar, indexed by its first byte. It is 0 for other values, and if a length follows."""
 
 _LENGTH_FIELDS = {
     **{first: (SCALAR, 1 << (first - 0xC4)) for first in (0xC4, 0xC5, 0xC6)},
@@ -46,11 +43,11 @@ def read_header(data: bytes, at: int) -> tuple[int, int, int]:
     code of an extension is the last byte before its content.
     """
     first = data[at]
-    if 0x80 <= first < 0x90:
+    if 0x80 <= first < 0x90:  # fixmap
         return MAP, 2 * (first - 0x80), at + 1
-    if 0x90 <= first < 0xA0:
+    if 0x90 <= first < 0xA0:  # fixarray
         return ARRAY, first - 0x90, at + 1
-    if 0xD4 <= first <= 0xD8:
+    if 0xD4 <= first <= 0xD8:  # fixext
         return EXTENSION, 1 << (first - 0xD4), at + 2
     if size := SCALAR_SIZES[first]:
         return SCALAR, size - 1, at + 1
@@ -100,8 +97,8 @@ def pack_nested(value: Any, encode: Callable[[Any], bytes | Container], max_dept
             parents[id(item)] = item, encoded, len(pieces), items
             pieces.append(encoded.header)
             items = iter(encoded.items)
-            break
-        else:
+            break  # Go on with the items of this container.
+        else:  # The innermost container is complete.
             if not parents:
                 return b"".join(pieces)
             _, (_, container, start, items) = parents.popitem()

@@ -1,9 +1,10 @@
-"""What the guards and the digest need to know about the text of an SQL statement."""
+"""Classify an SQL statement by its words, so that ``SqliteFSM`` can check it before it runs, or normalize a schema."""
 
 import re
 from functools import lru_cache
 from itertools import takewhile
 
+# Matches a comment or a byte order mark, or else captures a token: a quoted text, a word or one other character.
 _TOKEN = re.compile(
     r"""--[^\n]* | /\*.*?(?:\*/|\Z) | \ufeff
     | ( (?:'[^']*')+ | (?:"[^"]*")+ | (?:`[^`]*`)+ | \[[^]]*] | [\w$\x80-\U0010ffff]+ | \S )""",
@@ -34,7 +35,6 @@ def may_change_schema(sql: str) -> bool:
 
 
 def quote(name: str) -> str:
-    """Return ``name`` as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
@@ -43,7 +43,7 @@ def has_deferred_key(sql: str) -> bool:
     words = tokens(sql.lower())
     return any(
         word != "not" and words[n : n + 3] == ["deferrable", "initially", "deferred"]
-        for n, word in enumerate(words, 1)
+        for n, word in enumerate(words, 1)  # ``word`` is the one before ``words[n]``.
     )
 
 
@@ -61,7 +61,7 @@ def alteration_of(sql: str) -> str:
     A new column that is a foreign key counts as "other".
     """
     words = tokens(sql.lower())
-    rest = words[5:] if words[3:4] == ["."] else words[3:]
+    rest = words[5:] if words[3:4] == ["."] else words[3:]  # Skip "alter table [schema.]name".
     if rest[:1] == ["add"] and "references" not in rest:
         return "add column"
     return "rename column" if rest[:1] == ["rename"] and rest[1:2] != ["to"] else "other"

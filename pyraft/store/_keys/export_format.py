@@ -20,7 +20,7 @@ from ..changes import Cell
 from ..commands import check_key
 from ..extensions import LONGEST_TTL
 
-MIN_TTL = 0.1
+MIN_TTL = 0.1  # Seconds.
 _FIELDS = ("key", "value", "value_base64", "ttl", "ephemeral", "revision")
 _EXAMPLE = '{"key": "a", "value": "1"}'
 _FOREIGN_EXPORTS = (

@@ -1,7 +1,11 @@
-"""Find the UUIDs and datetimes that pydantic has filled into ``call_once`` arguments. A retry may have new ones.
+"""Find the UUIDs and datetimes that pydantic has generated in the arguments of ``Client.call_once``.
 
-A *record* is a dataclass or model, encoded as ``{"$Name": fields}``. From cluster version ``COMPARED_IDS`` on, these
-functions decide whether a call is a retry, so their results must never change or depend on the application's code.
+A field such as ``id: UUID = Field(default_factory=uuid4)`` gets a new value at each attempt, which must not make a
+retry look like another request. ``call_keys.py`` therefore compares these values separately.
+
+In the encoded arguments, a *record* (a dataclass or model) is ``{"$Name": fields}``. From cluster version
+``COMPARED_IDS`` on, every member decides with these functions whether a call is a retry, so their results must never
+change or depend on the application's code.
 """
 
 import re
@@ -50,5 +54,5 @@ def hash_of_ids(arguments: list[Any]) -> tuple[bytes, bool]:
                 value = item if type(item) is str else next(iter(item.values()))
                 # Hash a datetime without its time zone, which a request that was saved as JSON does not preserve.
                 parts.append(pack([name, value[:1] if type(value) is list else value]))
-                is_generated |= name in marks
+                is_generated |= name in marks  # The caller has omitted the field.
     return sha256(b"".join(sorted(parts))).digest(), is_generated

@@ -1,5 +1,6 @@
 """Two facts that are stored in the low bits of a session's TTL: a random tag, and whether a restore has closed it.
 
+A restore *closes* the client sessions of its backup: they accept no more commands, but stay open for one more TTL.
 Released logs and snapshots contain this format. Do not extend it: new data gets a named field.
 """
 
@@ -27,7 +28,8 @@ def closed_ttl(ttl: float, is_marked: bool) -> float:
     """Return a slightly greater TTL for a session that a restore closes, so that its client's tag no longer matches.
 
     Args:
-        is_marked: Whether to set ``_CLOSED_BITS``. Only a store beside the state machine needs that mark.
+        is_marked: Whether to set ``_CLOSED_BITS``. With a ``Store`` beside the state machine, ``Sessions`` ends a
+            session that has no client as soon as it owns nothing in that store, unless the session has this mark.
     """
     bits = _to_bits(nextafter(ttl, inf)) | (_CLOSED_BITS if is_marked else 0)
     return float(struct.unpack(">d", bits.to_bytes(8))[0])

@@ -1,4 +1,7 @@
-"""The digest of ``Sessions``. Its records are a wire format; see ``_encoding/digests.py``."""
+"""The digest of ``Sessions``: a hash of the session table and of the digest of the *inner* (wrapped) state machine.
+
+Members of different releases compare it in a verification, so the hashed records must never change.
+"""
 
 from collections.abc import Callable, Iterator
 from operator import itemgetter
@@ -13,9 +16,9 @@ from .._retries.session_table import SessionTable
 from ..domain.outcomes import comparable_typed
 from ..domain.values import TypeTable
 
-_NO_TYPES = TypeTable("")
+_NO_TYPES = TypeTable("")  # Knows no model, so it leaves out every field as unknown.
 _ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]
-_DETAILS_PREFIX = b"\x94" + pack(ERROR_DETAILS)
+_DETAILS_PREFIX = b"\x94" + pack(ERROR_DETAILS)  # The start of a value that describes an exception.
 
 
 class _SessionsDigest(DigestWithAttributes):
@@ -78,8 +81,8 @@ def _comparable(result: bytes, has_models: bool) -> Any:
     """Remove from a stored result what may differ between correct members.
 
     That is the order of a dict's keys, which can depend on the hash seed, and the message of an error, which
-    can depend on the Python version or contain an address. The fields of a model depend on the code that
-    applied the command, which may be gone, so only the comparison of outcomes covers them.
+    can depend on the Python version or contain an address. If the class has dataclasses or models (``has_models``),
+    it is also their fields, which depend on the release that ran the command. The comparison of outcomes covers them.
     """
     if not result.startswith(_ERROR_PREFIX):
         return comparable_typed(_NO_TYPES, result) if has_models else comparable_answer(result)

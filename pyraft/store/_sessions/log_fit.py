@@ -1,4 +1,8 @@
-"""Whether a state machine can interpret a stopped server's log, as far as the formats of this package show it."""
+"""Check that a recovery or ``pyraft rewind`` was given the state machine that wrote a stopped server's log.
+
+Both replay the log, and would save a wrong state with any other state machine. Only the formats of ``pyraft.store`` can
+be checked: a custom FSM is *opaque*, and seems to accept every command.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -20,7 +24,6 @@ _ADD_SESSIONS = "Pass Sessions(fsm), with store=True if the server had that opti
 
 
 def misfit(fsm: FSM, reason: str, advice: str = "Pass the state machine that the server ran") -> ConfigError:
-    """Return the error for a state machine that cannot interpret the log."""
     name = type(fsm.fsm if isinstance(fsm, Sessions) else fsm).__name__
     return ConfigError(
         f"{name} cannot interpret this server's log: {reason}. Nothing was changed. {advice}{OR_RECOVER}"
@@ -48,7 +51,8 @@ def check_entries(fsm: FSM, entries: Iterable[Log], *, is_only_evidence: bool) -
     """Return True if every entry has a format that ``fsm`` accepts, or False if that is in doubt.
 
     A few invalid commands prove nothing, because ``Raft.apply`` accepts any bytes. Neither do sessions under an
-    opaque state machine, which may pass its entries on to ``Sessions``.
+    opaque state machine, which may pass its entries on to ``Sessions``. ``is_only_evidence`` says that nothing else,
+    such as a restored snapshot, shows ``fsm`` to be right. It is then refused if it accepts none of the commands.
 
     Raises:
         ConfigError: The entries were written for another state machine.

@@ -30,7 +30,7 @@ _DEFAULTS = DEFAULT_MAX_SESSIONS, INITIAL_VERSION
 
 
 class StoredSessionTable(SessionTable):
-    """A session table that tracks how it differs from the committed metadata. Initially, that is empty."""
+    """A session table that tracks how it differs from the committed metadata, which initially has no table."""
 
     def __init__(self, max_sessions: int = DEFAULT_MAX_SESSIONS, version: int = INITIAL_VERSION) -> None:
         super().__init__(max_sessions, version)
