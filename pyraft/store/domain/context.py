@@ -25,8 +25,8 @@ class CommandContext:
         self._log = log
         self._clock = clock
         self._uuids = 0
-        self._is_used = False
-        self._cluster_version = 0
+        self._is_used = False  # Whether the command has called ``command_context``.
+        self._cluster_version = 0  # The version whose rules apply. ``Bookkeeping.in_context`` sets it.
 
     @property
     def index(self) -> int:

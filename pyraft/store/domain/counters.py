@@ -1,6 +1,8 @@
 """Find the iterators outside the state from which commands take values, such as IDs.
 
 Such an iterator starts over in each process, so after a restart a new order would get the ID of an earlier one.
+An example is ``Order(id=next(IDS))`` with a global ``IDS``. A server searches the source at its start, and refuses such
+a class. A *record* is a dataclass or model, and ``Writes`` lists what some methods change, advance and construct.
 """
 
 from inspect import getattr_static, isfunction
@@ -22,10 +24,10 @@ def outside_counters(schema: Schema) -> dict[str, str]:
         for kind in filter(is_record_type, schema.types.names)
     ]
     found: set[str] = set()
-    searched: set[tuple[type, frozenset[str]]] = set()
+    searched: set[tuple[type, frozenset[str]]] = set()  # Each class, with the fields that the call gives.
     while pending:
         found |= (writes := pending.pop()).advanced
-        if writes is not schema.writes:  # The attributes of the state machine have stricter rules.
+        if writes is not schema.writes:  # The caller checks the state machine's own attributes.
             for owner, name in writes.modified:
                 if is_iterator(getattr_static(owner or writes.cls, name, None)):
                     found.add(f"{(owner or writes.cls).__name__}.{name}")

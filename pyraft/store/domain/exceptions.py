@@ -1,7 +1,9 @@
-"""Make the exception of a command an instance of both its own class and ``CommandFailedError``.
+"""Let a caller catch the exception of a command both by its own class and as ``CommandFailedError``.
 
-The caller receives an instance of a generated subclass of the two. The class is never imported: it is an
-exception of ``builtins``, ``decimal`` or ``sqlite3``, or one that the class knows. Its constructor does not run.
+The caller receives an instance of a generated subclass of the two, whose constructor does not run. A *local* caller is
+in the member's process. A *remote* caller is a client, which finds the class by the name (``kind``) in the encoded
+result. That name never causes an import: the class must be in ``builtins``, ``decimal`` or ``sqlite3``, or among the
+``types`` of the state machine.
 """
 
 import builtins
@@ -122,6 +124,8 @@ def _attributes(error: Exception) -> dict[str, Any]:
 
 
 def _encode_details(error: Exception, types: TypeTable) -> list[Any]:
+    """Return a marker, the names of the exception's classes, its packed arguments and its packed attributes."""
+
     def encode(value: Any) -> bytes | None:
         with suppress(Exception):
             packed = pack(types.encode(value))

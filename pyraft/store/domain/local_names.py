@@ -1,6 +1,7 @@
-"""Number the local variables in a syntax tree, so that renaming one does not change a pinned digest.
+"""Number the local variables in a method's syntax tree, so that renaming one does not count as an edit of a command.
 
-Manifests store those digests, so the numbering must never change.
+``def f(self, n): return n`` becomes ``def f(#0, #1): return #1``, which ``sources.py`` then hashes. Manifests store
+those hashes, so the numbering must never change.
 """
 
 import ast
@@ -24,13 +25,13 @@ _VARIABLE_FIELDS = {
 }
 
 _Scopes = list[dict[str, str]]
-"""For each scope, innermost first, its variables with their numbers. A variable gets its number at its first use."""
+"""For each scope, innermost first, the replacement of each variable. It is "" until the first use assigns a number."""
 
 
 def with_numbered_locals(function: ast.AST) -> ast.AST:
     """Return a copy of a function's tree in which numbers replace the names of variables and parameters."""
     if any(isinstance(node, ast.Name) and node.id in ("locals", "eval") for node in ast.walk(function)):
-        return function  # The names are data.
+        return function  # The code can see the names, so they must stay.
     _Numbering().visit(function := deepcopy(function), [])
     return function
 

@@ -1,4 +1,8 @@
-"""Recognize loggers and log lines, which do not affect the state."""
+"""Recognize the loggers and log lines in an application's class, because they do not affect the replicated state.
+
+Snapshots omit an attribute that holds a logger (``is_logger``). Editing a log line does not count as editing a command
+(``without_log_lines``). A command may advance a global counter if it only logs the value (``logged_calls``).
+"""
 
 import ast
 from collections.abc import Callable, Iterator
@@ -6,11 +10,10 @@ from copy import deepcopy
 from typing import Any, TypeGuard
 
 _LOG_METHODS = frozenset({"debug", "info", "warning", "error", "exception", "critical"})
-_FORMATTING = _LOG_METHODS | {"bind", "format", "str", "repr", "print"}
+_FORMATTING = _LOG_METHODS | {"bind", "format", "str", "repr", "print"}  # They only format or log.
 
 
 def is_logger(value: Any) -> bool:
-    """Return whether ``value`` is a logger or an adapter of ``logging`` or structlog."""
     return any(
         "Logger" in base.__name__ and str(base.__module__).partition(".")[0] in ("logging", "structlog")
         for base in type(value).__mro__
@@ -18,7 +21,7 @@ def is_logger(value: Any) -> bool:
 
 
 def without_log_lines(function: ast.AST, names_logger: Callable[[ast.expr], bool]) -> ast.AST:
-    """Return a copy of a function's tree without the log lines whose arguments assign nothing, and only format."""
+    """Return a copy of a function's tree without its log lines, except those whose arguments may have a side effect."""
     for line in filter(_has_form_of_log_line, ast.walk(function := deepcopy(function))):
         match line.value:
             case ast.Call(ast.Attribute(receiver), arguments, keywords) if names_logger(receiver):
@@ -38,7 +41,7 @@ def logged_calls(function: ast.AST) -> set[ast.AST]:
     for node in ast.walk(function):
         match node:
             case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
-                values += [] if name in read else [value]
+                values += [] if name in read else [value]  # No code but log lines reads the variable.
     return {call for value in values for call in _outer_calls(value)}
 
 

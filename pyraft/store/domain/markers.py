@@ -1,4 +1,8 @@
-"""Read a class's ``__transient__`` (data that is not state) and ``__same_effect__`` (edits that change no effect)."""
+"""Read the two *markers* that an application may put into a class body, and write the errors that suggest them.
+
+A server refuses a class with data that a restart would reset, unless ``__transient__ = ["name"]`` says that the data is
+not state. It refuses an edited command, unless ``__same_effect__`` lists the edit as harmless (``edits.py``).
+"""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -23,7 +27,6 @@ def listed_names(cls: type, marker: str = TRANSIENT) -> set[str]:
 
 
 def marker_line(marker: str, names: Iterable[str]) -> str:
-    """Return the line for a class body, in backticks."""
     return f"`{marker} = {json.dumps(sorted({*names}), ensure_ascii=False)}`"
 
 
@@ -37,7 +40,7 @@ def transient_advice(cls: type, names: Iterable[str], remedy: str) -> str:
 
 
 def refuse_transient_state(cls: type, stored: Iterable[str]) -> None:
-    """Raise UpdateNeededError if ``cls`` itself lists one of the attributes that are ``stored`` regardless.
+    """Raise UpdateNeededError if ``cls`` itself lists as transient an attribute that ``__init__`` sets (``stored``).
 
     A base class may list such a name, so that a later class version can turn a cache into state.
     """
@@ -54,7 +57,7 @@ def refuse_unless_transient(findings: Mapping[type, Mapping[str, str]], remedy: 
     """Raise one UpdateNeededError for all data that a restart would reset, so that one edit is enough.
 
     Args:
-        findings: For each class version, oldest first, the reason for each name.
+        findings: For each class version, oldest first, the names of such data, each with the reason why it is reset.
     """
     texts: list[str] = []
     reported: dict[type, list[str]] = {}

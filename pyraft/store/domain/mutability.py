@@ -1,4 +1,9 @@
-"""Tell the objects that can hold changing data from constants and resources, without running their methods."""
+"""Tell the objects that can hold changing data from constants and resources, without running their methods.
+
+A restart resets a value that snapshots omit, such as one in the body of a state machine's class. That is harmless for a
+*constant*, which here includes a resource such as a lock or a logger, but not for a counter. pyraft uses these
+heuristics to refuse a class or a snapshot. ``Writes`` lists what methods change, by ``Place``, such as ``self.name``.
+"""
 
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
@@ -170,7 +175,7 @@ def _changes_itself(kind: type, methods: frozenset[str] | None = None) -> bool:
     writes = Writes(kind, sorted(names if methods is None else names & methods))
     changed = {*writes.assigned, *writes.modified}
     changed.update(place for place, called in writes.calls.items() if changes_container(called))
-    return any(place.owner is None for place in changed)
+    return any(place.owner is None for place in changed)  # An attribute of ``self``.
 
 
 def is_modified(writes: Writes, place: Place, value: Any) -> bool:
@@ -178,6 +183,7 @@ def is_modified(writes: Writes, place: Place, value: Any) -> bool:
     called = frozenset(writes.calls.get(place, ()))
     if place not in writes.modified and not called:
         return False
+    # The types of the changeable objects in the value, each with whether it is a plain object and not a container.
     kinds: dict[Any, bool] = {
         type(item): content is not None and not issubclass(type(item), _CONTAINERS)
         for item, content in walk(value)

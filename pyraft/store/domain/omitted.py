@@ -1,6 +1,7 @@
 """What a call carries in place of a default that only means "not given", such as a ``sentinel`` or ``object()``.
 
-Such a default has no value to encode, so each member puts its own object back before it runs the method.
+The caller of a ``@command`` or ``@query`` encodes the default of each argument that it omits. A sentinel has no
+value to encode, so the call has ``Omitted.ARGUMENT``, and each member puts its own object back before the method runs.
 """
 
 from enum import Enum
