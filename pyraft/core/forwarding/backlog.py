@@ -5,6 +5,8 @@ withdrawn. Under lasting overload, each entry would be applied after its caller 
 would wait just as long. A command that waits outside the log can still fail as not applied.
 
 The gateway asks ``is_full``. ``CommandForwarder`` asks ``room`` how many commands to send, and ``choose`` which.
+The estimates use the measured *pace*: an entry takes ``entry_seconds``, and a batch has a fixed cost of at most
+``batch_seconds``. At 1 ms per entry, the limit is 500 entries. Below it, a server may send 250 commands at a time.
 """
 
 from collections.abc import Sequence
@@ -16,7 +18,7 @@ from ..rules.gap import FIXED_GAP
 
 _MAX_BACKLOG_SECONDS = 0.5
 _MIN_BACKLOG_BATCHES = 6
-"""The limit allows for at least this many batches, so that they can grow. A larger batch may take no longer."""
+"""The limit covers at least this many batches. If each has a high fixed cost, a lower limit would keep them small."""
 _UNMEASURED_ENTRIES = 32
 """The backlog that is allowed before anything is known about the state machine's speed."""
 _SAFETY_FACTOR = 1.2
@@ -25,7 +27,7 @@ _GRACE_SECONDS = 0.25
 
 
 class _Waiting(Protocol):
-    number: int
+    number: int  # The position in the order of submission.
     submitted_at: float
     deadline: float
 
@@ -40,7 +42,8 @@ class Backpressure:
     def backlog(self, last_index: int = 0) -> int:
         """Return the number of unapplied entries, including those up to ``last_index`` that are yet to arrive."""
         node, log = self._node, self._node.state.log
-        # A difference of indexes would also count the gap that a recovery or a restore leaves.
+        # A recovery or a restore may skip a gap of indexes, which have no entries. A snapshot covers a gap that this
+        # server has passed, and a distance of ``FIXED_GAP`` or more is taken for a gap that it has yet to pass.
         stored = log.last.index - max(node.fsm.applied.index, log.snapshot.index)
         arriving = last_index - log.last.index
         return stored + (arriving if 0 < arriving < FIXED_GAP else 0)
@@ -60,14 +63,14 @@ class Backpressure:
         # Other members can keep the backlog high forever, so each member may always have a share of it. The shares add
         # up to less than the whole backlog, so they cannot keep it high by themselves.
         share = max(backlog // (len(self._node.state.configuration.servers) + 1), 1)
-        if fsm.disk is not None or fsm.capabilities.batching is not None:
-            if len(sent) > 1 and len(sent) * pace.batch_seconds > max(
-                seconds / 4, share * pace.entry_seconds
-            ):
-                return 0  # Let the commands gather, because each batch has a cost of its own.
+        if fsm.disk is not None or fsm.capabilities.batching is not None:  # Each batch has a fixed cost.
+            if len(sent) > 1:
+                overhead_s = len(sent) * pace.batch_seconds
+                if overhead_s > max(seconds / 4, share * pace.entry_seconds):
+                    return 0  # Let the commands gather into fewer, larger batches.
             seconds = max(seconds, _MIN_BACKLOG_BATCHES * pace.batch_seconds)
         limit = seconds / max(pace.entry_seconds, 1e-9)
-        if pace.entries < _UNMEASURED_ENTRIES / 2:  # The first full batch is the measurement.
+        if pace.entries < _UNMEASURED_ENTRIES / 2:  # Too few entries have been measured to trust the pace.
             limit = min(limit, _UNMEASURED_ENTRIES)
         if backlog < limit:
             return ceil(limit / 2)
@@ -82,7 +85,7 @@ class Backpressure:
             is_new = waited < min(remaining, _GRACE_SECONDS)
             if remaining >= self.seconds_needed(ahead, behind, waited) or (is_new and not ahead):
                 chosen.add(command.number)
-            elif is_new:  # It may yet fit, and choosing a later command would drop it.
+            elif is_new:  # It may yet fit, but the caller fails every command that a chosen one overtakes.
                 break
             if len(chosen) == room:
                 break

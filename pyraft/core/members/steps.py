@@ -4,6 +4,10 @@ The caller (reconfiguration.py) sends the future voters, the ``target``, until n
 promotes or removes one server, or transfers leadership. A "catch_up" step changes nothing, and only waits for a server.
 The leader keeps nothing between two requests, so any later leader can continue. Each request runs on a thread of its
 own, and every wait is bounded.
+
+A member is *available* if it accepts the leader's entries. An available future voter is *unfit* if its state machine
+is behind or wrong (leader/availability.py). A step that relies on an unfit server waits, unless that server has
+*diverged*, which fails the request. If the leader is not in the target, it hands over to one of the *successors*.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -87,8 +91,10 @@ class StepRunner:
         successors.sort(key=lambda id: id in unfit)  # Fit servers first.
         successors = [id for id in successors if id not in unfit or not unfit[id].has_diverged]
         plan = plan_change(current, target, node.id, available, successors, request["min_tolerance"])
+        # A change must follow the commit of the previous change, and of an entry of this term (``is_readable``).
         if node.state.commit_index < configurations.latest_index or not leadership.is_readable:
             raise NotAppliedError("an earlier membership change or election has not been committed yet")
+        # The caller repeats ``min_tolerance`` in its next request, so all plans keep the first plan's limit.
         response: Message = {"min_tolerance": plan.min_tolerance, "remaining": []}
         diverged = [id for id in unfit if unfit[id].has_diverged]
         down = [id for id in target if id not in available and current.is_voter(id)]
@@ -151,7 +157,7 @@ class StepRunner:
             except UnsupportedProtocolError:
                 pass  # It lacks this channel, so as the leader it could not take the step that removes this server.
             except RaftError as error:
-                priorities[id] = -1
+                priorities[id] = -1  # A server that has not responded is the last choice.
                 if known.get(id) != target[id]:
                     if isinstance(error, OtherClusterError):
                         raise ForeignLogError(
@@ -188,7 +194,7 @@ class StepRunner:
                     raise rejection
             elif step.action == "catch_up" and member.address == step.address:
                 try:
-                    self._describe_lag(leadership, step.id)
+                    self._describe_lag(leadership, step.id)  # Only its exception matters here.
                 except NotAppliedError as error:
                     obstacles.append(str(error))
         return obstacles
@@ -214,7 +220,7 @@ class StepRunner:
                 and (current.is_voter(id) or peer.match_index >= commit_index)
             }
 
-        def is_complete() -> bool:
+        def is_complete() -> bool:  # Every member has either responded, or is known to be failing.
             missing = {server.id for server in current.servers} - confirmed()
             return leadership.is_readable and all(node.problems.failure_reason(id) for id in missing)
 
@@ -244,7 +250,7 @@ class StepRunner:
         node.log.info("changing the members: %s", step)
         future: IndexFuture[Any] = IndexFuture(node.runtime)
         change = as_change(step, index)
-        if change is None:
+        if change is None:  # a "transfer" step
             node.inbox.put(TransferRequested(future, step.id, None))
         else:
             node.inbox.put(MembershipRequested(future, change, min(deadline, now + seconds)))
@@ -273,5 +279,5 @@ def _find_blocker(
         return step.id
     if step.action in ("transfer", "remove") and step.id in available and unfit:
         fit = [id for id in target if id not in unfit and id not in down]
-        return unfit[0] if spare_voters(target, fit) < 0 else None
+        return unfit[0] if spare_voters(target, fit) < 0 else None  # Below 0, the fit ones are no quorum.
     return None

@@ -13,6 +13,15 @@ Each member reports its own digests and stores the disputes, so a report survive
 changes, and ends when the member has been rebuilt or its state is verified. See docs/design/divergence.md.
 
 The leader does not remember how far it has compared, so a peer that restarts and replays its log is compared again.
+Entries outside either extent are *skipped*. Suppose that A has restarted from a snapshot at index 100, and B then
+applies entries 91 to 120. Only (100, 120] can be compared, so B notes A as ``uncompared`` (``note_skipped``).
+
+The responses also show whether a peer is fit to vote or lead. ``PeerComparison`` keeps two fields of the peer's
+``PeerReplication`` for leader/availability.py. A peer is fit only if the first field has reached the second:
+
+- ``checked_index``: The peer has applied the log up to here, and no difference is known. It is -1 until that is shown,
+  and infinity for a peer that is presumed fit: a Go server, or a voter whose first heartbeat has not ended yet.
+- ``required_index``: It rises with the leader's own applied index, ``_MAX_LAG_TIMEOUTS`` election timeouts later.
 """
 
 import json
@@ -51,7 +60,7 @@ class OutcomeCheck:
     """One server's disputes. Thread-safe, unless a method says otherwise.
 
     Attributes:
-        uncompared: The members that had no outcomes for commands that this server has applied. The states must
+        uncompared: The members whose comparison has skipped commands that this server has applied. The states must
             be compared instead; see divergence/missed_entries.py, which empties this set.
     """
 
@@ -79,7 +88,7 @@ class OutcomeCheck:
             node.inbox.put(DisputesChanged(self.disputes))
 
     def respond(self, leader: str, request: bytes) -> bytes:
-        """Adopt the leader's disputes, and return the response to its request."""
+        """Adopt the leader's disputes, and return the response to its request, or nothing if that is unreadable."""
         history = self._node.fsm.applied.outcomes
         try:
             version, scheme, count = _REQUEST.unpack_from(request)
@@ -112,14 +121,15 @@ class OutcomeCheck:
         return None
 
     def note_skipped(self, member: str, after: int, last: int) -> None:
-        """Record that the comparison with ``member`` skips the entries in ``(after, last]``."""
+        """Add ``member`` to ``uncompared`` if the skipped entries ``(after, last]`` may include commands."""
         fsm = self._node.fsm
         history = fsm.applied.outcomes
         after = max(after, history.start, fsm.replay.end)  # replay.py checks the replayed entries.
+        # A range without commands has the digest 0. The scheme EXCEPTIONS also gives 0 for commands that raise nothing.
         may_have_commands = after < last and (
             history.scheme == EXCEPTIONS or history.digest(after, last) != 0
         )
-        if may_have_commands and fsm.capabilities.has_stable_digest:
+        if may_have_commands and fsm.capabilities.has_stable_digest:  # pyraft defines the state's hash.
             self.uncompared.add(member)
 
     def update(self, change: Callable[[Disputes], Iterable[Dispute]]) -> Disputes:
@@ -151,11 +161,12 @@ class OutcomeCheck:
         return tuple(d.with_digest(id, self._own_digest(d) if is_comparable else None) for d in disputes)
 
     def _own_digest(self, dispute: Dispute) -> int | None:
+        """Return this server's digest of the disputed range, or None if it has no part in the dispute."""
         history = self._node.fsm.applied.outcomes
         if history.is_installed and history.start >= dispute.first:
             return None  # The snapshot has replaced whatever these entries did here.
         if history.settled >= dispute.last:
-            return None
+            return None  # ``settle`` has withdrawn this server.
         digest = history.digest(dispute.first - 1, dispute.last)
         if digest is not None:
             return digest
@@ -187,7 +198,7 @@ class OutcomeCheck:
         reported: set[str] = set()
         for report in sorted(reports, key=lambda report: not report.has_majority):
             members = tuple(id for id in report.members if id not in reported)
-            if len(members) > (0 if report.has_majority else 1):
+            if len(members) > (0 if report.has_majority else 1):  # A tie needs two members that disagree.
                 reported.update(members)
                 node.divergences.report(replace(report, members=members))
 
@@ -205,23 +216,26 @@ class PeerComparison:
         self._sent: Disputes = ()  # the disputes in that request
         self._sent_since = -inf  # since when the requests have carried these disputes
         self._next_at = -inf  # when the next routine comparison is due
-        self._covered = -1  # the peer's checked index if the request in flight finds no difference
+        self._checked_if_equal = -1  # ``checked_index`` if the request in flight finds no difference
         self._own_progress: deque[tuple[float, int]] = deque()  # recent times and applied indexes
+        # A new leader sets up its peers at once, and becomes readable only after it has committed an entry of its term.
+        is_added_later = replication.leadership.is_readable
         # The last index from earlier terms, up to which the first comparison checks for skipped entries. It is 0 for a
         # peer that is added later, because such a peer cannot have applied those entries before this server did.
-        self._inherited = 0 if replication.leadership.is_readable else node.state.log.last.index
+        self._inherited = 0 if is_added_later else node.state.log.last.index
         # Whether this server had compared any outcomes before it began to replicate to the peer.
         self._has_compared = bool(node.fsm.applied.outcomes.compared)
 
     def request(self, now: float) -> bytes:
         """Return the request for the next heartbeat, or nothing if none is due."""
+        # Until ``awaited_until``, the main thread waits for this peer, as before a promotion, so every heartbeat asks.
         is_due = now >= self._next_at or now < self._replication.awaited_until
         if not is_due and self._suspect is None and not self._check.disputes:
             return b""
         self._raise_required_index(now)
-        self._covered = -1
+        self._checked_if_equal = -1
         if self._extent is not None and self._suspect is None:
-            self._covered = min(self._extent.end, self._replication.acked_index)
+            self._checked_if_equal = min(self._extent.end, self._replication.acked_index)
         self._next_at = now + self._node.config.heartbeat_timeout / 4
         disputes = self._review(now) if self._check.disputes else ()
         if disputes != self._sent:
@@ -239,7 +253,7 @@ class PeerComparison:
         sent, bounds, replication = self._sent, self._bounds, self._replication
         self._suspect = self._extent = None
         if response is None:
-            replication.scheme = 0
+            replication.scheme = 0  # unknown
             if replication.checked_index == inf:  # A silent peer is no longer assumed to be fit.
                 replication.checked_index = -1
             return
@@ -261,7 +275,7 @@ class PeerComparison:
         if sent:
             self._record({d[:2]: digest for d, digest in zip(sent, digests[ranges:], strict=True)})
         is_equal = self._compare(extent, bounds, digests[:ranges])
-        replication.checked_index = min(self._covered, extent.end) if is_equal else -1
+        replication.checked_index = min(self._checked_if_equal, extent.end) if is_equal else -1
         if is_equal and bounds:
             history = self._node.fsm.applied.outcomes
             # If this server had compared nothing before its election, look for skipped entries with every peer. The
@@ -272,11 +286,8 @@ class PeerComparison:
 
     def _raise_required_index(self, now: float) -> None:
         """Raise the index that a fit peer must have applied. It trails the leader's, as every peer does under load."""
-        history, progress, replication = (
-            self._node.fsm.applied.outcomes,
-            self._own_progress,
-            self._replication,
-        )
+        history = self._node.fsm.applied.outcomes
+        progress, replication = self._own_progress, self._replication
         progress.append((now, history.end))
         index = history.start
         while now - progress[0][0] > _MAX_LAG_TIMEOUTS * self._node.config.election_timeout:
@@ -326,7 +337,7 @@ class PeerComparison:
                     self._suspect = (after, last)
                 else:
                     self._open(Dispute(after + 1, last, {self._replication.peer.id: digest}))
-                    self._replication.differs_at = last
+                    self._replication.differs_at = last  # Keeps a non-member unfit, which no dispute names.
                 return False
         return True
 
