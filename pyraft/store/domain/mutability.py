@@ -2,7 +2,9 @@
 
 A restart resets a value that snapshots omit, such as one in the body of a state machine's class. That is harmless for a
 *constant*, which here includes a resource such as a lock or a logger, but not for a counter. pyraft uses these
-heuristics to refuse a class or a snapshot. ``Writes`` lists what methods change, by ``Place``, such as ``self.name``.
+heuristics to refuse a class or a snapshot. ``is_constant`` and ``changing_type`` judge a value alone. ``is_modified``
+also consults ``Writes``, which lists what methods change, by ``Place``, such as ``self.name``. ``Outline`` detects a
+change at run time, and ``unshared`` finds the values that are safe to copy.
 """
 
 from collections import OrderedDict, defaultdict, deque
@@ -27,14 +29,8 @@ from .values import is_pydantic, is_record_type, own_attributes
 from .writes import Place, Writes, changes_container, members_of
 
 _STATELESS_TYPES = frozenset(
-    {
-        "builtins.type",
-        "builtins.module",
-        "enum.Enum",
-        "datetime.tzinfo",
-        "decimal.Context",
-        "_contextvars.ContextVar",
-    }
+    {"builtins.type", "builtins.module", "enum.Enum"}
+    | {"datetime.tzinfo", "decimal.Context", "_contextvars.ContextVar"}
     | {"_thread.lock", "_thread.RLock", "threading.Condition"}
     | {"operator.itemgetter", "operator.attrgetter", "operator.methodcaller"}
 )
@@ -42,15 +38,8 @@ _STATELESS_MODULES = (
     *("logging", "structlog", "loguru", "logbook", "logfire", "sentry_sdk"),
     *("prometheus_client", "opentelemetry", "statsd", "datadog", "ddtrace", "aioprometheus"),
     *("re", "regex", "re2", "_struct", "typing", "unittest.mock", "json", "textwrap", "gettext"),
-    *(
-        "pydantic.type_adapter",
-        "pydantic_core",
-        "jsonschema",
-        "marshmallow",
-        "cerberus",
-        "voluptuous",
-        "cattrs",
-    ),
+    *("pydantic.type_adapter", "pydantic_core"),
+    *("jsonschema", "marshmallow", "cerberus", "voluptuous", "cattrs"),
     *("string", "jinja2", "mako", "django.template", "django.core.validators"),
 )
 """The homes of loggers, metrics, patterns, validators and templates. What they record is never replicated state."""
@@ -93,12 +82,10 @@ def is_deeply_constant(value: Any) -> bool:
 
 @lru_cache(1024)
 def _is_stateless(kind: type) -> bool:
-    if (
-        kind in (object, *_SCALARS)
-        or not _STATELESS_TYPES.isdisjoint(_base_names(kind))
-        or hasattr(kind, "__get__")
-    ):
+    is_listed = kind in (object, *_SCALARS) or not _STATELESS_TYPES.isdisjoint(_base_names(kind))
+    if is_listed or hasattr(kind, "__get__"):  # The latter is a function or another descriptor.
         return True
+    # A base from ``typing`` does not count, or every subclass of ``Generic`` would be stateless.
     modules = [f"{base.__module__}." for base in kind.__mro__ if base.__module__ != "typing" or base is kind]
     return any(module.startswith(f"{home}.") for module in modules for home in _STATELESS_MODULES)
 
@@ -189,13 +176,14 @@ def is_modified(writes: Writes, place: Place, value: Any) -> bool:
         for item, content in walk(value)
         if not is_constant(item)
     }
-    # A plain Python object decides for itself what a method such as ``add`` does.
-    is_container = bool(kinds) and (
+    # A name such as ``add`` means a change only on a container. If the value is a plain object with such a method, its
+    # source decides instead. If it lacks the method, the call was on something inside it, as in ``self.a.b.add(x)``.
+    may_call_container = bool(kinds) and (
         not kinds.get(type(value)) or not any(hasattr(type(value), each) for each in called)
     )
     return (
         (bool(kinds) and place in writes.modified)
-        or (is_container and changes_container(called))
+        or (may_call_container and changes_container(called))
         or any(_changes_itself(kind, called) for kind in kinds)
     )
 
@@ -204,7 +192,7 @@ def changing_type(value: Any) -> type | None:
     """Return the type of an object in ``value`` that mere use can change, such as an iterator, or None."""
     for item, content in walk(value):
         kind: Any = type(item)
-        if content is None:
+        if content is None:  # The walk cannot look inside, so assume that it changes unless it is a constant.
             if not is_constant(item):
                 return type(item)
         elif issubclass(kind, defaultdict) or (not is_record_type(kind) and _changes_itself(kind)):
