@@ -43,7 +43,7 @@ def data_crc(
         try:
             return _read_crc(second, meta.size, is_wanted)
         finally:
-            with suppress(Exception):  # The sender reports this error when it closes ``source``.
+            with suppress(Exception):  # Unlike in a ``with`` block, a failed close must not fail the read.
                 second.__exit__(None, None, None)
     except RaftError:
         raise

@@ -3,6 +3,11 @@
 pyraft/recovery.py appends them on a stopped server. They skip many terms, because the lost servers may have written
 other entries at the same indexes. If several voters are recovered, an election then chooses among their logs, so the
 entries must not change which log is the newest. docs/design/snapshots-and-restore.md, under "Recovery", has each rule.
+
+For example, two voters' logs end at (term 5, index 90) and (term 7, index 80). Both derive the same number N from the
+new configuration, and append it at (5 + N, 91) and (7 + N, 81), so the second log still wins. A single voter needs no
+such care, and appends ``leader_entries``. An operator may repeat a recovery: ``end_before_recovery`` then discounts the
+entries of earlier attempts, and ``is_recovered`` tells whether a new entry is needed at all.
 """
 
 from zlib import crc32
@@ -17,7 +22,7 @@ from .node_log import NodeLog
 
 
 def skip_terms(term: int, salt: bytes) -> int:
-    """Return a term far above ``term``. A different ``salt`` is unlikely to give the same term."""
+    """Return ``term`` plus one to two times ``RECOVERY_TERM_GAP``. A hash of ``salt`` decides the exact amount."""
     return min(term + RECOVERY_TERM_GAP + crc32(salt) % RECOVERY_TERM_GAP, MAX_TERM)
 
 
@@ -41,7 +46,8 @@ def leader_entries(last: int, term: int, members: Configuration, now: int) -> li
 def entries_for_election(end: LogPosition, server_id: str, members: Configuration, now: int) -> list[Log]:
     """Return the entries to append at ``end`` on one of several voters, so that the newest log still wins."""
     if end.index < ORIGIN_INDEX:
-        # Entry 2 identifies the cluster, so it must be unique. It gets no term gap, so that logs with writes win.
+        # The log lacks entry 2, the origin, which identifies the cluster and must be a unique no-op. The term rises
+        # only by the hash of the server's ID, without the gap, so that the recovered logs that have writes win.
         return leader_entries(
             end.index, skip_terms(end.term + 1, server_id.encode()) - RECOVERY_TERM_GAP, members, now
         )
@@ -57,6 +63,7 @@ def is_recovered(log: NodeLog, base: SnapshotMeta | None, end: LogPosition, memb
     for index in range(end.index, log.snapshot.index, -1):
         if (entry := log.stored(index)).type is LogType.CONFIGURATION:
             return set(decode_configuration(entry.data).servers) == set(members.servers)
+    # No configuration follows ``base``, the snapshot from which the log continues.
     return base is not None and set(base.configuration.servers) == set(members.servers)
 
 
@@ -69,7 +76,8 @@ def end_before_recovery(log: NodeLog) -> LogPosition:
             index -= 1
         # A leader's membership change follows an entry of its own term, whereas a recovery skips terms.
         term = log.term_at(index)
-        if term is None or last.term - term < (RECOVERY_TERM_GAP if index >= ORIGIN_INDEX else 1):
+        min_skipped = RECOVERY_TERM_GAP if index >= ORIGIN_INDEX else 1  # See ``entries_for_election``.
+        if term is None or last.term - term < min_skipped:
             break
         end = LogPosition(term, index)
     return end

@@ -21,10 +21,12 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Replace a voter's disk, stall its catch-up, then transfer leadership, lose the leader, or do both.
 
     The server either runs discovery or joins without a member list. A lost leader stays down until the other
-    servers have done everything that they can do without it.
+    servers have done everything that they can do without it. The victim restarts in one of three situations: the leader
+    is already down, an outdated snapshot is on its way, or its catch-up is about to stall. It is then told to campaign.
+    An early return skips the episode if the cluster could not be expected to survive it.
     """
     cluster = stage.cluster
-    cluster.clients_wait = True
+    cluster.clients_wait = True  # the commands of clients would hide a stalled recovery
     if stage.checks.check_quiescence(stage.healthy) is not leader:
         return
     others = [voter for voter in stage.voters() if voter is not leader]
@@ -35,7 +37,7 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
     victim = others.pop(rng.randrange(len(others)))
     was_admitted = any(victim.id in cluster.checker.seen(id).generations for id in cluster.servers)
     if was_admitted and any(each._skips_admission for each in cluster.servers.values() if each is not victim):
-        return  # such a leader admits nobody, so the victim's generation would stay superseded
+        return  # the victim would need a new admission, which a leader that skips admissions never gives
     if others and rng.random() < 0.3 and not _leave_behind(stage, leader, rng.choice(others)):
         return  # the entries are uncommitted, and a joining server cannot know that it has acknowledged them
     loses_leader_first = not is_joining and rng.random() < 0.25
@@ -52,6 +54,7 @@ def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
         if gets_snapshot:
             stage.hold_entries(only_to=victim)
             cluster.revive(victim)
+            # Wait for the snapshot to be installed. An empty log has length 1, because of a placeholder at index 0.
             stage.wait(lambda: len(cluster.checker.seen(victim.id).logs) > 1, cluster.config.election_timeout)
         else:
             _stall_catch_up(stage, leader, victim, rng)
@@ -106,10 +109,9 @@ def _stall_catch_up(stage: Stage, leader: SimServer, victim: SimServer, rng: Ran
     """Start ``victim``, and stop sending entries to it after it has made a few durable steps, or none."""
     cluster = stage.cluster
     if not victim.is_joining and rng.random() < 0.5:
-        # Discovery then reports entries that are lost together with the leader.
-        stage.isolate_from(
-            leader, [server for server in stage.followers(leader) if server is not victim], True
-        )
+        # Append entries that only the leader has. They enter the victim's catch-up target, and vanish with the leader.
+        others = [server for server in stage.followers(leader) if server is not victim]
+        stage.isolate_from(leader, others, allow_responses=True)
         stage.command(leader, 8)
         stage.sleep(0.005)
     cluster.revive(victim)
