@@ -46,7 +46,9 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         files[-1].write_text(program)
     for block in (block for block in FRAGMENTS if "add-a-class-to-a-web-site" not in block.place):
         files.append(tmp_path / f"{module_name(block.place)}.py")
-        files[-1].write_text(PARTIAL + block.code)
+        # mypy rejects the argument ``version`` in a class statement whose base is undefined.
+        options = PARTIAL.replace('="', '="call-arg, ') if "(VersionedFSM" in block.code else PARTIAL
+        files[-1].write_text(options + block.code)
 
     files += EXAMPLES
     # The second release of the tutorial reuses the names of its modules.

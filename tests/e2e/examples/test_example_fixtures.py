@@ -14,7 +14,12 @@ pytestmark = pytest.mark.quick
 CHANGED = "changed outside a command"
 MISTAKES = {
     "get": ("seats.py", "self.seats.get(", "self.seats.setdefault(", CHANGED),
-    "overdue": ("seats.py", "return [seat for", "return [each.update(late=1) or seat for", CHANGED),
+    "overdue": (
+        "seats.py",
+        "return [seat for",
+        "return [self.seats.update({seat: each | {'late': 1}}) or seat for",
+        CHANGED,
+    ),
     "version": ("queries.py", "int(self.version)", "self.seats.clear() or self.version", CHANGED),
     "bug": ("seats.py", "if seat in self.seats:", "if self.seats[seat].faulty_line:", "faulty_line"),
 }

@@ -39,7 +39,8 @@ def test_epochs_rise_after_every_disk_is_lost(tmp_path):
 
     def found(options=""):
         service.start(*NAMES, ready="/openapi.json")
-        service.run(f"pyraft init data/n1 {options}")
+        for name in NAMES[:1] if options else NAMES:  # Only a backup founds the cluster from one voter.
+            service.run(f"pyraft init data/{name} {options}")
 
     with closing(Service(tmp_path / "service", example=SHARDS).secure()) as service, ExitStack() as stack:
         code = service.home / "service.py"  # The members behave as they do beyond loopback.
