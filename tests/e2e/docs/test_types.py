@@ -1,6 +1,7 @@
 """Type-check the documentation's code and the examples, which users copy into type-checked projects."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -47,8 +48,10 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     for block in (block for block in FRAGMENTS if "add-a-class-to-a-web-site" not in block.place):
         files.append(tmp_path / f"{module_name(block.place)}.py")
         # mypy rejects the argument ``version`` in a class statement whose base is undefined.
-        options = PARTIAL.replace('="', '="call-arg, ') if "(VersionedFSM" in block.code else PARTIAL
-        files[-1].write_text(options + block.code)
+        code = re.sub(
+            r"(?m)^class .*version=\d+\):", r"\g<0>  # type: ignore[call-arg, unused-ignore]", block.code
+        )
+        files[-1].write_text(PARTIAL + code)
 
     files += EXAMPLES
     # The second release of the tutorial reuses the names of its modules.
