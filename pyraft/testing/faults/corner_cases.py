@@ -94,6 +94,7 @@ class CrashBetweenSteps(TargetedFault):
     """A server crashes between two related durable writes, preferably in a window not yet covered."""
 
     name = "crash between steps"
+    _needs_peers = False
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster, is_eager = script.cluster, rng.random() < 0.2
@@ -125,6 +126,7 @@ class CrashAtPoint(TargetedFault):
     """A server crashes just before or after a durable step, preferably at a point not yet covered."""
 
     name = "crash at point"
+    _needs_peers = False
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster = script.cluster
@@ -165,6 +167,7 @@ class MinimalStore(TargetedFault):
     """
 
     name = "minimal store"
+    _needs_peers = False
     _uses_minimal_store = True
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:

@@ -41,6 +41,7 @@ class CrashWithUncommitted(TargetedFault):
     """The leader crashes while its disk holds uncommitted entries."""
 
     name = "crash with uncommitted"
+    _needs_peers = False
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         leader = _wait_for_leader(script)
@@ -354,6 +355,7 @@ class StarveAtQueue(TargetedFault):
     """One kind of thread on a server is starved for a few milliseconds while proposals are queued."""
 
     name = "starve at queue"
+    _needs_peers = False
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         servers = script.cluster.servers.values()
@@ -380,6 +382,7 @@ class StopUnderLoad(TargetedFault):
     """
 
     name = "stop under load"
+    _needs_peers = False
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster = script.cluster

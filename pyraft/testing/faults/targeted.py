@@ -113,10 +113,14 @@ class FaultScript:
 class TargetedFault(Fault):
     """A fault that, while it is active, repeatedly waits for a specific situation and then acts."""
 
+    _needs_peers = True  # Whether the fault spares a cluster that has a single server.
+
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._script = FaultScript(cluster, self)
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        if self._needs_peers and len(cluster.servers) == 1:
+            return
         self._script = script = FaultScript(cluster, self)
         cluster.scheduler.spawn(f"fault-{self.name}-armed", partial(self._run, script, rng))
 

@@ -109,6 +109,7 @@ class StopBeforeCommands(TargetedFault):
     """Commands are submitted after a shutdown was requested but before the main thread has noticed it."""
 
     name = "stop before commands"
+    _needs_peers = False
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster, server = script.cluster, _wait_for_leader(script)
@@ -138,6 +139,7 @@ class StopWithBacklog(TargetedFault):
     """The leader is shut down while callers are waiting for commands that are committed but not yet applied."""
 
     name = "stop with backlog"
+    _needs_peers = False
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster, server = script.cluster, _wait_for_leader(script)

@@ -13,7 +13,7 @@ from pyraft.testing import KvFsm, Violation, draw_faults
 from pyraft.testing.faults.disk import LostDisk
 from pyraft.testing.faults.network import BridgePartition, FlappingPartition, HalfDeafLeader
 from pyraft.testing.faults.process import FreezeAll, HeldAfterClockRead, RaisingFsm, RestartStorm, SlowRestart
-from pyraft.testing.faults.profiles import EXPERIMENTS, KINDS, PROFILES
+from pyraft.testing.faults.profiles import EXPERIMENTS, KINDS, PROFILES, STANDALONE
 from pyraft.testing.faults.replication import (
     CrashBeforeAck,
     CrashInSnapshot,
@@ -26,6 +26,7 @@ from pyraft.testing.faults.replication import (
     ThawAtCommit,
     TwoLogs,
 )
+from pyraft.testing.faults.targeted import TargetedFault
 from pyraft.testing.scenario import KIND_OF, FaultSpec
 from pyraft.testing.sim.disk import SimDisk
 from pyraft.testing.sim.runtime import SimRuntime
@@ -77,6 +78,18 @@ def relent(fault, cluster):
 def quiet(kind):
     """Return a fault that is injected only when the test triggers it."""
     return kind(every=1e6, lasting=1e6)
+
+
+@pytest.mark.parametrize("kind", [kind for kind in (*KINDS, *STANDALONE) if issubclass(kind, TargetedFault)])
+def test_fault_that_waits_for_a_situation_works_with_a_single_server(start, kind):
+    cluster, fault = start(servers=1), quiet(kind)
+    cluster.leader()
+
+    strike(fault, cluster)
+    cluster.run(0.5)
+    relent(fault, cluster)
+
+    assert cluster.leader().raft.barrier().exception(5) is None
 
 
 # -- networks --
