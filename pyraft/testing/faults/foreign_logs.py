@@ -57,7 +57,9 @@ class _ForeignLog(Fault):
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         if self._has_foreign_log and self._foreign_server is not None and not self._foreign_server.is_frozen:
             self._has_foreign_log = False
-            cluster.renew(self._foreign_server)
+            # Another operator may have emptied the disk already, and added the server.
+            if cluster.checker.foreign_logs.is_foreign(self._foreign_server.id):
+                cluster.renew(self._foreign_server)
 
     def _add(self, cluster: SimCluster, rng: random.Random) -> None:
         server = self._foreign_server
