@@ -13,12 +13,14 @@ from pyraft.testing.sim_kv import on_disk_with_sessions
 
 from .aimed.ambush import Ambush
 from .aimed.errands import Errands
+from .aimed.first_start import FirstStart
 from .aimed.lasting import Lasting
 from .aimed.maintenance import Maintenance
 from .aimed.overload import Overload
 from .aimed.priorities import Priorities
 from .aimed.rivals import Rivals
 from .aimed.swapped_disk import SwappedDisk
+from .aimed.turnover import Turnover
 from .aimed.wrong_address import WrongAddress
 from .divergence.cluster import DivergenceCluster
 from .leases.cluster import WorkerCluster
@@ -40,11 +42,13 @@ _AIMED_FAULTS: tuple[type[Fault], ...] = (
     SwappedDisk,
     Rivals,
     Maintenance,
+    Turnover,
+    FirstStart,
 )
 
 SCRIPTS_IN_TURN = (Priorities.name, Overload.name, Errands.name)
 STAND_INS = (WrongAddress.name, SwappedDisk.name, Rivals.name, Maintenance.name)
-SCRIPTS = (*SCRIPTS_IN_TURN, *STAND_INS)
+SCRIPTS = (*SCRIPTS_IN_TURN, *STAND_INS, Turnover.name, FirstStart.name)
 """The aimed faults that are injected once, under the default settings."""
 
 

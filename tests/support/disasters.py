@@ -69,7 +69,12 @@ class Disaster:
         self._prefix = f"n{rng.randrange(1000)}-"
         self._store = rng.choice([SimStore, MinimalSimStore])  # The latter keeps no commit index.
         self._is_on_disk, self._has_sessions = rng.random() < 0.2, rng.random() < 0.5
-        self._config = Config(trailing_logs=rng.choice([0, 2, 10_240]))
+        settings = Random(f"{seed}/settings")
+        self._config = Config(
+            trailing_logs=rng.choice([0, 2, 10_240]),
+            pre_vote=settings.random() < 0.6,
+            lease_reads=settings.random() < 0.3,
+        )
 
     def run(self, story):
         """Call ``story`` with this object, in virtual time."""

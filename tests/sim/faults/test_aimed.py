@@ -63,6 +63,9 @@ def test_most_seeds_are_short_unless_an_option_replaces_what_they_draw():
         ("swapped disk", "on-disk"),
         ("rivals", "core"),
         ("maintenance", "core"),
+        ("turnover", "core"),
+        ("turnover", "on-disk"),
+        ("first start", "core"),
     ],
 )
 def test_short_seed_passes_and_its_saved_scenario_repeats_the_run(fault, workload):
@@ -135,6 +138,26 @@ def test_consecutive_seeds_take_every_script_in_turn():
 
     assert {"ambush", "lasting fault", "errands", "priorities", "overload"} <= set(kinds.values())
     assert len({seed % len(SCRIPTS) for seed in kinds if kinds[seed] == "one episode"}) == len(SCRIPTS)
+
+
+def test_seeds_of_a_merge_draw_the_rare_sizes_and_settings():
+    scenarios = [draw_scenario(seed, long=0) for seed in range(400)]
+
+    def of(fault):
+        return [scenario for scenario in scenarios if scenario.faults[0].kind == fault]
+
+    assert {scenario.servers for scenario in scenarios} == {1, 2, 3, 4, 5, 6}
+    assert any(scenario.config.get("restore_committed_logs") is False for scenario in of("ambush"))
+    for fault in "swapped disk", "rivals", "turnover", "first start":
+        assert {scenario.config["pre_vote"] for scenario in of(fault)} == {False, True}
+    assert {(2, False), (3, False)} <= {(each.servers, each.config["pre_vote"]) for each in of("turnover")}
+
+
+@pytest.mark.parametrize("other", ["restores", "other cluster's disk"])
+def test_long_seeds_change_the_members_beside(other):
+    mixes = ({fault.kind for fault in draw_scenario(seed, long=1).faults} for seed in range(400))
+
+    assert any({other, "careful churn"} <= kinds for kinds in mixes)
 
 
 def test_thresholds_are_lowered_in_every_module_that_imports_them_and_then_restored():
