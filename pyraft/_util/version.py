@@ -1,3 +1,3 @@
 """The version. An older Python can parse this file, so pip can tell its user which Python is required."""
 
-__version__ = "0.15.0.dev0"
+__version__ = "0.16.0.dev0"

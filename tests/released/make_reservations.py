@@ -16,7 +16,9 @@ from tests.support.releases import code_of
 from tests.support.reservations import Service
 
 PROGRAM = Path(__file__).with_name("reservations")
-DATA = Path(__file__).with_name("data") / "programs" / "reservations.tar.xz"
+DATA = Path(__file__).with_name("data") / "programs"
+FIRST_DATA = DATA / "2bb740a4.tar.xz"
+"""The only archive without its service's modules. The others have them, because ``PROGRAM`` is replaced."""
 
 
 def sell(service, seat):
@@ -38,8 +40,8 @@ def main(commit):
             service.run("pyraft backup data/n1 backup")  # This also takes a snapshot.
             requests["directory"] = requests["backup"] | sell(service, "in-log")
         (home / "released.json").write_text(json.dumps(requests))
-        with tarfile.open(DATA, "w:xz") as tar:
-            for name in "data", "backup", "released.json":
+        with tarfile.open(DATA / f"{commit}.tar.xz", "w:xz") as tar:
+            for name in "data", "backup", "released.json", "seats.py", "routes.py", "service.py":
                 tar.add(home / name, arcname=name, filter=nobodys)
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.released.make_reservations import DATA, PROGRAM
+from tests.released.make_reservations import DATA, FIRST_DATA, PROGRAM
 from tests.support.project import PROJECT, environment
 from tests.support.releases import PREVIOUS, code_of
 from tests.support.reservations import NAMES, Service, clients
@@ -37,9 +37,10 @@ def test_its_own_tests_pass_with_its_recordings(tmp_path, folder):
 
 
 @pytest.mark.parametrize("source", ["directory", "backup"])
-def test_its_data_has_every_sale_and_retry_key(tmp_path, source):
+@pytest.mark.parametrize("archive", sorted({*DATA.iterdir()} - {FIRST_DATA}), ids=lambda path: path.name)
+def test_its_data_has_every_sale_and_retry_key(tmp_path, archive, source):
     with closing(Service(tmp_path / "service", ["n1"], PROGRAM)) as service:
-        with tarfile.open(DATA) as tar:
+        with tarfile.open(archive) as tar:
             tar.extractall(service.home)  # noqa: S202  (our own)
         requests = json.loads((service.home / "released.json").read_text())[source]
         if source == "backup":

@@ -18,7 +18,7 @@ import pytest
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.project import PROJECT
 
-PREVIOUS = "2bb740a4"
+PREVIOUS = "bc06c3dd"
 """The release whose manual is a promise, and from which a running cluster can be upgraded."""
 
 _SHARED = "RELEASES_FOLDER"

@@ -59,17 +59,6 @@ def definitions(*sources):
     return dict(visit(ast.parse("\n".join(sources)).body, ""))
 
 
-def write_bridge(folder):
-    """Write the state machine with which the manual moves the previous release's service to ``dispatch``."""
-    (shown,) = (code for code in blocks("../how-to/change-an-fsm", "python") if "old_seats" in code)
-    imports, _, methods = shown.partition("class Seats(VersionedFSM, version=2):\n")
-    code = (EXAMPLE / "seats.py").read_text().partition("    def apply(")[0]
-    code = code.replace("since(1)", "since(2)").replace("version=1", "version=2")
-    code = code.replace("        self.retries =", "        self.version = 1\n        self.retries =")
-    shutil.copy(PROJECT / "tests/released/reservations/seats.py", folder / "old_seats.py")
-    (folder / "seats.py").write_text(imports + code + methods)
-
-
 def snapshot_of(fsm):
     fsm.snapshot().persist(sink := io.BytesIO())
     return sink.getvalue()

@@ -7,20 +7,15 @@ import shlex
 import shutil
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from itertools import count, cycle
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.faults.network import HOSTS, inside
-from tests.released.make_reservations import PROGRAM
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.machines import with_machines
 from tests.support.project import PROJECT
-from tests.support.releases import PREVIOUS, code_of
-from tests.support.reservations import EXAMPLE, NAMES, blocks, write_bridge
+from tests.support.reservations import EXAMPLE, NAMES, blocks
 
 PAGE = (PROJECT / "docs/tutorial/1-replicated-counter.md").read_text(encoding="utf-8")
 
@@ -107,13 +102,16 @@ CHECK, VERIFY, MIGRATE = blocks("release-a-change", "sh")
 class Machines:
     """The commands of the last two tutorials, with a working directory on each machine."""
 
-    def __init__(self, home, example, pyraft=PROJECT, create=CREATE, **variables):
+    def __init__(self, home):
         self.home, self.machines, self.members = Path(home), dict(zip(NAMES, HOSTS, strict=True)), {}
-        self.variables = os.environ | {"PYTHONDONTWRITEBYTECODE": "1", "no_proxy": "*"} | variables
+        self.variables = os.environ | {
+            "PYTHONDONTWRITEBYTECODE": "1",
+            "no_proxy": "*",
+            "PYTHONPATH": str(PROJECT),
+        }
         self.variables["PATH"] = f"{os.path.dirname(sys.executable)}:{self.variables['PATH']}"
-        self.pyrafts = dict.fromkeys(NAMES, pyraft)
-        shutil.copytree(example, self.home / "n1")
-        tokens = self.run("n1", create + 'echo "$OPERATOR_TOKEN" "$SHOP_TOKEN"').split()
+        shutil.copytree(EXAMPLE, self.home / "n1")
+        tokens = self.run("n1", CREATE + 'echo "$OPERATOR_TOKEN" "$SHOP_TOKEN"').split()
         self.variables |= zip(["OPERATOR_TOKEN", "SHOP_TOKEN"], tokens, strict=True)
         for name in NAMES[1:]:
             shutil.copytree(self.home / "n1", self.home / name)
@@ -127,8 +125,7 @@ class Machines:
         script = re.sub(r"(n\d)\.example", lambda host: HOSTS[self.machines[host[1]]], script)
         script = f'pyraft() {{ python -m pyraft "$@"; }}\n{script}'
         command = [*inside(self.machines[name]), "sh", "-ec", script]
-        variables = self.variables | {"PYTHONPATH": str(self.pyrafts[name])}
-        return subprocess.Popen(command, cwd=self.home / name, env=variables, text=True, **options)
+        return subprocess.Popen(command, cwd=self.home / name, env=self.variables, text=True, **options)
 
     def run(self, name, script):
         """Return the output if the script succeeds."""
@@ -144,12 +141,11 @@ class Machines:
         self.members[name].terminate()
         assert self.members[name].wait(WAIT_TIMEOUT) == 0
 
-    def post(self, path, key, names=("n1",)):
-        """Repeat a request on these members in turn, until it succeeds."""
+    def post(self, path, key):
+        """Repeat a request until it succeeds."""
         command = REQUEST.replace("curl", f"curl -s -X POST -H 'Idempotency-Key: {key}'")
         command = command.replace("/seats/a1", f"'/seats/{path}'")
-        commands = cycle(command.replace("n1.example:8001", f"{name}.example:800{name[1]}") for name in names)
-        return json.loads(eventually(lambda: self.run("n2", next(commands)), path, pause=0.2))
+        return json.loads(eventually(lambda: self.run("n2", command), path, pause=0.2))
 
     def roll(self, install):
         """Restart each member after a call of ``install`` with its name, and verify it."""
@@ -163,7 +159,7 @@ class Machines:
 
 
 def follow_the_service(home):
-    machines = Machines(home, EXAMPLE)
+    machines = Machines(home)
     run, post = machines.run, machines.post
     post("a1/hold?owner=ann", "k1")
     sold = post("a1/buy?owner=ann", "k2")
@@ -183,54 +179,6 @@ def follow_the_service(home):
     assert run("n1", MIGRATE)
     assert post("a1/buy?owner=ann", "k2") == sold
     assert post("a1/refund?owner=ann", "k3")["refund"] > sold["ticket"]
-
-
-def move_the_copied_service(home, previous):
-    """Upgrade pyraft under the previous release's service, and then take the manual's two releases."""
-    create = CREATE.replace("shop write", "shop")
-    machines = Machines(home, PROGRAM, previous, create, SECRET_FILE="secret", CALLERS="callers")
-    responses, stopping = {}, threading.Event()
-
-    def write():
-        for number in count():
-            for path in f"s{number}/hold?owner=ann&seconds=3600", f"s{number}/buy?owner=ann":
-                responses[path] = machines.post(path, path, NAMES)
-            if stopping.wait(1):
-                return
-
-    def install_routes(name):
-        for file in "routes.py", "service.py":
-            shutil.copy(EXAMPLE / file, machines.home / name)
-        callers = machines.home / name / "callers"
-        callers.write_text(callers.read_text().replace("shop", "shop write"))
-
-    with ThreadPoolExecutor() as pool:
-        writer = pool.submit(write)
-        try:
-            machines.roll(lambda name: machines.pyrafts.update({name: PROJECT}))
-            machines.roll(lambda name: write_bridge(machines.home / name))
-            assert machines.run("n1", MIGRATE) == "migrated the state from class version 1 to 2\n"
-            assert machines.run("n1", "pyraft backup data/n1 backup")  # n1 then restarts from ``Records``.
-            machines.roll(install_routes)
-            eventually(
-                lambda: "ticket" in [*responses.values()][-1], "the new routes have sold a seat", pause=0.1
-            )
-        finally:
-            stopping.set()
-    writer.result()
-
-    # A forgotten key would run again and be refused. A lost sale would leave its seat to another customer.
-    assert {path: machines.post(path, path, NAMES) for path in responses} == responses
-    for path in filter(lambda path: "buy" in path, responses):
-        seat = machines.run("n2", REQUEST.replace("curl", "curl -s").replace("a1", path.partition("/")[0]))
-        assert json.loads(seat) == responses[path]
-    assert "ticket" not in responses["s0/buy?owner=ann"]
-
-
-@pytest.mark.nightly
-@pytest.mark.skipif(not (shutil.which("openssl") and shutil.which("curl")), reason="needs openssl and curl")
-def test_a_copied_service_is_upgraded_and_moved_to_dispatch_under_writes(tmp_path):
-    with_machines(move_the_copied_service, tmp_path, code_of(PREVIOUS))
 
 
 @pytest.mark.nightly

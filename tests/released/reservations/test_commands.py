@@ -1,27 +1,34 @@
 """The tests of the commands. Run them in this directory with ``python -m pytest``."""
 
 from pathlib import Path
+from typing import Any
 
-from seats import Seats, encode
+from seats import SECOND, Seats
 
+from pyraft import Log, dispatch
 from pyraft.testing import check_fsm, check_release
 
+
+def at(now: float, key: str | None, *call: Any) -> Log:
+    return Log(data=dispatch.encode(key, *call), appended_at=round((1 + now) * SECOND))  # 0 means no time.
+
+
 CALLS = [
-    encode("k1", 0, "hold", "a1", "ann", 60),
-    encode("k1", 1, "hold", "a1", "ann", 60),  # A retry.
-    encode("k1", 1, "hold", "a2", "ann", 60),  # A reused key.
-    encode("k2", 2, "hold", "a1", "bob", 60),  # A held seat.
-    encode("k3", 3, "buy", "a1", "bob"),  # Another customer's seat.
-    encode("k4", 4, "buy", "a2", "bob"),  # A free seat.
-    encode("k5", 5, "hold", "a2", "bob", 1),  # The shortest hold that the route allows.
-    encode("k6", 5, "hold", "a3", "bob", 3600),  # The longest hold.
-    encode(None, 5.9, "expire"),  # Too early for a2.
-    encode("k7", 6, "buy", "a2", "bob"),  # Too late.
-    encode(None, 6, "expire"),
-    encode("k8", 59.9, "buy", "a1", "ann"),  # Just in time.
-    encode("k9", 59.9, "buy", "a1", "ann"),  # A sold seat.
-    encode("k10", 60, "hold", "a1", "bob", 60),
-    encode(None, 3605, "expire"),
+    at(0, "k1", Seats.hold, "a1", "ann", 60),
+    at(1, "k1", Seats.hold, "a1", "ann", 60),  # A retry.
+    at(1, "k1", Seats.hold, "a2", "ann", 60),  # A reused key.
+    at(2, "k2", Seats.hold, "a1", "bob", 60),  # A held seat.
+    at(3, "k3", Seats.buy, "a1", "bob"),  # Another customer's seat.
+    at(4, "k4", Seats.buy, "a2", "bob"),  # A free seat.
+    at(5, "k5", Seats.hold, "a2", "bob", 1),  # The shortest hold that the route allows.
+    at(5, "k6", Seats.hold, "a3", "bob", 3600),  # The longest hold.
+    at(5.9, None, Seats.expire),  # Too early for a2.
+    at(6, "k7", Seats.buy, "a2", "bob"),  # Too late.
+    at(6, None, Seats.expire),
+    at(59.9, "k8", Seats.buy, "a1", "ann"),  # Just in time.
+    at(59.9, "k9", Seats.buy, "a1", "ann"),  # A sold seat.
+    at(60, "k10", Seats.hold, "a1", "bob", 60),
+    at(3605, None, Seats.expire),
 ]
 
 

@@ -4,10 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 from fastapi.testclient import TestClient
-from routes import create_app
-from seats import Result, Seats
+from routes import app
+from seats import SECOND, Result, Seats
 
-from pyraft import Raft
+from pyraft import Log, Raft
+from pyraft.server import Frontend
 from pyraft.testing import check_reads, local_cluster
 
 
@@ -19,14 +20,14 @@ def only_commands_change_the_state() -> Iterator[None]:
 
 def test_only_the_holder_buys_and_only_in_time() -> None:
     seats = Seats()
-    seats.hold(0, "a1", "ann", 60)
-    assert seats.buy(1, "a1", "bob")[0] == 409
-    assert seats.buy(60, "a1", "ann")[0] == 409
-    assert seats.buy(59, "a1", "ann")[0] == 200
+    seats.hold(Log(appended_at=0), "a1", "ann", 60)
+    assert seats.buy(Log(appended_at=1 * SECOND), "a1", "bob")[0] == 409
+    assert seats.buy(Log(appended_at=60 * SECOND), "a1", "ann")[0] == 409
+    assert seats.buy(Log(appended_at=59 * SECOND), "a1", "ann")[0] == 200
 
 
 def hold_seat(raft: Raft[Seats], key: str) -> Result:
-    with TestClient(create_app(raft)) as client:
+    with TestClient(Frontend(raft, app, insecure=True)) as client:
         client.get("/seats/b2")
         for _ in range(10):
             response = client.post("/seats/a1/hold?owner=ann", headers={"Idempotency-Key": key})

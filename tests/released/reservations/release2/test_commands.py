@@ -1,45 +1,51 @@
 """The tests of the second release. Run them in this directory with ``python -m pytest``."""
 
 from pathlib import Path
+from typing import Any
 
-from seats import Seats, encode
+from seats import SECOND, Seats
 
-from pyraft.testing import check_fsm, check_release
+from pyraft import Log, dispatch
+from pyraft.testing import check_fsm, check_release, migration
+
+
+def at(now: float, key: str | None, *call: Any) -> Log:
+    return Log(data=dispatch.encode(key, *call), appended_at=round((1 + now) * SECOND))  # 0 means no time.
+
 
 CALLS = [
-    encode("k1", 0, "hold", "a1", "ann", 60),
-    encode("k1", 1, "hold", "a1", "ann", 60),  # A retry.
-    encode("k1", 1, "hold", "a2", "ann", 60),  # A reused key.
-    encode("k2", 2, "hold", "a1", "bob", 60),  # A held seat.
-    encode("k3", 3, "buy", "a1", "bob"),  # Another customer's seat.
-    encode("k4", 4, "buy", "a2", "bob"),  # A free seat.
-    encode("k5", 5, "hold", "a2", "bob", 1),  # The shortest hold that the route allows.
-    encode("k6", 5, "hold", "a3", "bob", 3600),  # The longest hold.
-    encode(None, 5.9, "expire"),  # Too early for a2.
-    encode("k7", 6, "buy", "a2", "bob"),  # Too late.
-    encode(None, 6, "expire"),
-    encode("k8", 59.9, "buy", "a1", "ann"),  # Just in time.
-    encode("k9", 59.9, "buy", "a1", "ann"),  # A sold seat.
-    encode("k10", 60, "hold", "a1", "bob", 60),
-    encode(None, 3605, "expire"),
+    at(0, "k1", Seats.hold, "a1", "ann", 60),
+    at(1, "k1", Seats.hold, "a1", "ann", 60),  # A retry.
+    at(1, "k1", Seats.hold, "a2", "ann", 60),  # A reused key.
+    at(2, "k2", Seats.hold, "a1", "bob", 60),  # A held seat.
+    at(3, "k3", Seats.buy, "a1", "bob"),  # Another customer's seat.
+    at(4, "k4", Seats.buy, "a2", "bob"),  # A free seat.
+    at(5, "k5", Seats.hold, "a2", "bob", 1),  # The shortest hold that the route allows.
+    at(5, "k6", Seats.hold, "a3", "bob", 3600),  # The longest hold.
+    at(5.9, None, Seats.expire),  # Too early for a2.
+    at(6, "k7", Seats.buy, "a2", "bob"),  # Too late.
+    at(6, None, Seats.expire),
+    at(59.9, "k8", Seats.buy, "a1", "ann"),  # Just in time.
+    at(59.9, "k9", Seats.buy, "a1", "ann"),  # A sold seat.
+    at(60, "k10", Seats.hold, "a1", "bob", 60),
+    at(3605, None, Seats.expire),
 ]
 CALLS += [
-    encode("r1", 3605, "hold", "c1", "ann", 600),  # Both sides of the limit that the second release adds.
-    encode("r2", 3605, "hold", "c2", "ann", 601),
+    at(3605, "r1", Seats.hold, "c1", "ann", 600),  # Both sides of the limit that the second release adds.
+    at(3605, "r2", Seats.hold, "c2", "ann", 601),
 ]
 CALLS += [
-    encode("k11", 3606, "refund", "a1", "ann"),  # Not enabled yet.
-    encode("k12", 3606, "hold", "b1", "ann", 60, "aisle"),
-    encode(None, 3607, "enable", 2),
-    encode(None, 3607, "enable", 1),  # The version never falls.
-    encode("k12", 3608, "hold", "b1", "ann", 60, "aisle"),
-    encode("k13", 3608, "hold", "b1", "bob", 60),  # The reworded refusal.
-    encode("k14", 3608, "hold", "b2", "bob", 600),  # Both sides of the new limit.
-    encode("k15", 3608, "hold", "b3", "bob", 601),
-    encode("k16", 3609, "refund", "b1", "ann"),  # A seat that is only held.
-    encode("k17", 3609, "refund", "a1", "bob"),  # Another customer's seat.
-    encode("k11", 3609, "refund", "a1", "ann"),
-    encode("k18", 3609, "refund", "a1", "ann"),  # A free seat.
+    at(3606, "k11", Seats.refund, "a1", "ann"),  # Not enabled yet.
+    at(3606, "k12", Seats.hold, "b1", "ann", 60, "aisle"),
+    migration(2),
+    at(3608, "k12", Seats.hold, "b1", "ann", 60, "aisle"),
+    at(3608, "k13", Seats.hold, "b1", "bob", 60),  # The reworded refusal.
+    at(3608, "k14", Seats.hold, "b2", "bob", 600),  # Both sides of the new limit.
+    at(3608, "k15", Seats.hold, "b3", "bob", 601),
+    at(3609, "k16", Seats.refund, "b1", "ann"),  # A seat that is only held.
+    at(3609, "k17", Seats.refund, "a1", "bob"),  # Another customer's seat.
+    at(3609, "k11", Seats.refund, "a1", "ann"),
+    at(3609, "k18", Seats.refund, "a1", "ann"),  # A free seat.
 ]
 
 
