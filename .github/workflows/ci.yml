@@ -30,14 +30,14 @@ jobs:
         exclude: # The schedule, a manual start and the tag of a release also run the nightly stage.
           - stage: ${{ (github.event_name == 'pull_request' || github.event_name == 'push' && github.ref_type == 'branch') && 'nightly' || 'none' }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The upgrade tests run the code of earlier releases.
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         if: matrix.stage == 'slow' || matrix.stage == 'nightly'
         with:
           go-version: stable
