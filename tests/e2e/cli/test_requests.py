@@ -89,6 +89,7 @@ def test_cli_finds_a_member_that_accepts_its_token_during_rotation(capsys):
 def test_terminal_escapes_in_responses_are_escaped(capsys):
     wrong = "n1 has stopped by itself: \x1b[2J"
     status = {"healthy": True, "headline": "degraded", "leader": None, "failure_tolerance": 0, "members": []}
+    status |= {"removed": None, "warnings": [], "diverged": [], "changed_replay": {}}
     with proxy(200, body=json.dumps({**status, "wrong": [wrong]}).encode()) as address:
         assert main(["status", "--servers", address]) == 0
     with proxy(400, body=json.dumps({"error": "two\nlines \x1b[2J"}).encode()) as address:

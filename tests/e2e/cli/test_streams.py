@@ -26,6 +26,10 @@ STATUS = {
     "members": [],
     "headline": "nobody leads",
     "wrong": ["a", "b"],
+    "removed": None,
+    "warnings": [],
+    "diverged": [],
+    "changed_replay": {},
 }
 
 

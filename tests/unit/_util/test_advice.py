@@ -184,7 +184,6 @@ def test_only_a_port_in_use_is_blamed_on_another_process(port):
 
 def test_a_member_that_lacked_time_to_verify_names_the_option(capsys):
     unchecked = {"n1": _reason(TimeoutError())}
-    _print_verification(
-        {"outcome": "inconclusive", "digests": {}, "unchecked": unchecked, "divergence": None}
-    )
+    result = {"outcome": "inconclusive", "digests": {}, "unchecked": unchecked}
+    _print_verification(result | {"divergence": None, "changed_replay": {}})
     assert "--timeout" in capsys.readouterr().out

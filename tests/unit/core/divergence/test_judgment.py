@@ -60,7 +60,9 @@ def test_sharing_the_chosen_state_ends_only_the_refusal_after_a_lost_tie(is_tie)
 
 @pytest.mark.parametrize(("refusing", "chosen"), [((), "n2"), (("n1", "n2"), "n3"), (IDS, None)])
 def test_a_tie_goes_to_the_leader_but_never_to_a_member_that_refuses_calls(refusing, chosen):
-    responses = {id: {"is_proven": True, "is_refusing": id in refusing} for id in IDS[:3]}
+    responses = {
+        id: {"is_proven": True, "is_in_doubt": False, "is_refusing": id in refusing} for id in IDS[:3]
+    }
     members = Configuration.of_voters({id: f"{id}:1" for id in responses})
 
     assert choose_member(responses, {id: id for id in responses}, members, leader="n2") == chosen
