@@ -211,12 +211,13 @@ def test_explicit_call_needs_a_data_directory(cluster):
 # -- The effects of a gateway for clients, which the socket must not have --
 
 
-def test_duties_see_no_gateway_and_the_cluster_version_stays(cluster, upgraded_cluster):
+def test_duties_see_no_gateway_and_the_cluster_version_stays(cluster, oldest_rules):
+    """Without ``oldest_rules``, the duties would soon raise the version whether or not the socket exists."""
     with cluster(with_sessions, ["n1"]) as [raft], serve_operators(raft):
         last_index = raft.barrier(WAIT_TIMEOUT).result() or raft.last_index
         duties = RaftInternals(raft).duties
         pyraft("status", home(raft))
-        duties._tick()
+        duties.versions.raise_if_due().result(WAIT_TIMEOUT)
         assert (duties.gateway, duties.sessions.cluster_version, raft.last_index) == (None, 1, last_index)
 
 
