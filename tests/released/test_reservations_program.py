@@ -16,7 +16,7 @@ from tests.support.reservations import NAMES, Service, clients
 
 pytestmark = pytest.mark.promise
 
-HOLD, SOLD = "/seats/a1/hold?owner=ann&seconds=3600", (200, {"state": "sold", "owner": "ann"})
+HOLD = "/seats/a1/hold?owner=ann&seconds=3600"
 
 
 def files(folder):
@@ -47,13 +47,13 @@ def test_its_data_has_every_sale_and_retry_key(tmp_path, archive, source):
             shutil.rmtree(service.home / "data")
         service.start("n1")
         if source == "backup":
-            service.run("pyraft restore backup --yes")
+            service.run("pyraft restore data/n1 backup --yes")
 
         assert {
             key: [path, [*service.send("n1", path, key)]] for key, (path, _) in requests.items()
         } == requests
-        assert service.send("n1", "/seats/in-snapshot") == SOLD
-        assert (service.send("n1", "/seats/in-log") == SOLD) == (source == "directory")
+        assert [*service.send("n1", "/seats/in-snapshot")] == requests["in-snapshot 1"][1]
+        assert service.send("n1", "/seats/in-log")[1]["state"] == ("free" if source == "backup" else "sold")
         assert service.send("n1", HOLD, "new")[0] == 200
 
 
@@ -63,6 +63,7 @@ def test_its_members_roll_to_this_pyraft_and_back_under_writes(tmp_path, capfd):
         service.deploy(PROGRAM, *names)
 
     with closing(Service(tmp_path / "service", example=PROGRAM)) as service:
+        service.env["PYRAFT_SERVERS"] = "data/n1"  # Without a secret, the service's port has no operators.
         deploy(previous := code_of(PREVIOUS))
         service.start(*NAMES)
         held = service.send("n1", HOLD, "k1")
@@ -70,7 +71,7 @@ def test_its_members_roll_to_this_pyraft_and_back_under_writes(tmp_path, capfd):
         assert service.send("n1", "/seats/a2?seen=held") == (200, {"state": "free"})
         with clients(service):
             for pyraft in PROJECT, previous:
-                service.snapshot("n1")
+                service.run("pyraft backup backup")  # This also takes a snapshot on n1.
                 deploy(pyraft, "n1", "n2")
                 assert [service.send(name, HOLD, "k1") for name in NAMES] == [held] * 3
                 service.check_healthy()
