@@ -7,7 +7,6 @@ import pytest
 
 from pyraft import ConfigError, command
 from pyraft.store import SqliteFSM
-from tests.support.sessions_on_disk import persisted
 
 HEADER = ("application_id", "default_cache_size", "schema_version", "user_version", "page_count")
 COMMIT_IF_OPEN = "COMMIT TRANSACTION"  # A reader has no transaction to commit.
@@ -267,10 +266,10 @@ def test_new_database_accepts_its_journal_mode_after_a_temporary_view(tmp_path):
         assert fsm.db.execute("SELECT name FROM chosen").fetchall() == [("blue",)]
 
 
-@pytest.mark.parametrize(("statements", "is_kept"), [((), False), (("PRAGMA secure_delete = OFF",), True)])
-def test_a_snapshot_has_no_deleted_rows_unless_the_class_chooses_speed(tmp_path, statements, is_kept):
-    with opened(tmp_path, *statements) as fsm:
-        fsm.run("INSERT INTO rooms SELECT 'private ' || day FROM bookings")
-        fsm.run("DELETE FROM rooms WHERE rowid > 1")
+@pytest.mark.parametrize(("statements", "is_kept"), [((), True), (("PRAGMA secure_delete = ON",), False)])
+def test_the_class_may_choose_to_overwrite_freed_pages_in_its_own_files(tmp_path, statements, is_kept):
+    for sql in "INSERT INTO rooms VALUES (printf('%.50000c', 'x'))", "DELETE FROM rooms":
+        with opened(tmp_path, *statements) as fsm:
+            fsm.run(sql)
 
-        assert (b"private 2024-12" in persisted(fsm.snapshot())) == is_kept
+    assert (b"x" * 1000 in (tmp_path / "state-1.sqlite").read_bytes()) == is_kept
