@@ -1,6 +1,7 @@
 """Tests that locks, semaphores, elections and queues stay exclusive when clients or servers fail."""
 
 import asyncio
+import contextvars
 import gc
 import io
 import threading
@@ -297,6 +298,74 @@ def test_task_of_a_lost_async_block_cannot_write_and_yields_to_its_cancellation(
         asyncio.run(work())
     assert "never canceled" not in errors
     assert one.get("async fence").result() is None
+
+
+def write_under_another_lock(client, write):
+    with client.lock("another"):
+        pass
+    with client.lock("another"):
+        return write()
+
+
+def write_in_another_loop(client, write):
+    async def main():
+        return write()
+
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("run", [lambda _, write: write(), write_under_another_lock, write_in_another_loop])
+def test_thread_that_a_lost_async_block_was_awaiting_cannot_write(clients, run):
+    """The thread has read under the lock, the loss ends the block, and then the thread writes."""
+    one, has_ended, written = clients[0], threading.Event(), []
+
+    def work(hold):
+        doubt_session(hold)
+        assert has_ended.wait(WAIT_TIMEOUT)
+        written.append(run(one, lambda: one.put("late thread", b"")))
+
+    async def main():
+        with pytest.raises(LockLostError):
+            async with one.lock("late thread") as hold:
+                await asyncio.to_thread(work, hold)
+        has_ended.set()
+
+    asyncio.run(main())
+    assert isinstance(written[0].exception(), LockLostError)
+    assert one.get("late thread").result() is None
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_work_after_an_async_block_can_write(clients, is_lost):
+    one = clients[0]
+
+    def write():
+        one.put("afterward", b"").result()
+
+    def write_under_the_lock():
+        with one.lock("afterward"):
+            write()
+
+    async def main():
+        has_ended = asyncio.Event()
+
+        async def later(function):
+            await has_ended.wait()
+            await one.put("afterward", b"")
+            await asyncio.to_thread(function)
+
+        with suppress(LockLostError):
+            async with one.lock("afterward") as hold:
+                tasks = [
+                    asyncio.create_task(later(write_under_the_lock if is_lost else write)),
+                    asyncio.create_task(later(write), context=contextvars.Context()),
+                ]
+                if is_lost:
+                    doubt_session(hold)
+        has_ended.set()
+        await asyncio.gather(later(write), *tasks)
+
+    asyncio.run(main())
 
 
 def test_writes_that_do_not_rely_on_a_lost_lock_succeed(clients):
