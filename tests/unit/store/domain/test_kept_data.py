@@ -350,6 +350,23 @@ def test_saved_data_and_constants_need_no_declaration(parts):
     assert restored(type(shop)(), shop.snapshot()).digest()() == shop.digest()()
 
 
+@pytest.mark.parametrize(
+    ("value", "step"),
+    [
+        ("[]", "data = self.data\ndata += [n]"),
+        ("[]", "data: list = self.data\ndata += range(n)"),
+        ("set()", "data = self.data\ndata |= {n}"),
+        ("{}", "data = self.data\ndata |= dict(n=n)"),
+        ("{'rows': []}", "rows = self.data['rows']\nrows += [each for each in range(n)]"),
+    ],
+)
+def test_augmented_assignment_to_a_variable_changes_only_the_own_copy_of_the_class_body(value, step):
+    kind = define(step, f"data = {value}")
+    shop, initial = used(kind, 1), define("pass", f"data = {value}").data
+    assert kind.data == initial != shop.data
+    assert restored(kind(), shop.snapshot()).data == shop.data
+
+
 @pytest.mark.parametrize("step", ["self.data.append(n)", "heapq.heappush(self.data, n)", "fill(self.data)"])
 def test_servers_in_one_process_do_not_share_the_class_body(step):
     kind = define(f"{step}\nreturn len(self.data)", "data = []", before=HELPERS)
