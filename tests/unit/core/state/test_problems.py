@@ -1,6 +1,6 @@
-"""The reason and advice reported for a failed request to a peer."""
+"""The reason and advice reported for a failed request to a peer, and how often a problem is logged."""
 
-from pyraft.core.state.problems import describe_peer_error
+from pyraft.core.state.problems import Problems, describe_peer_error
 from pyraft.errors import TransportError
 from pyraft.transport.base import PossibleProtocolMismatchError
 
@@ -36,3 +36,30 @@ def test_advice_follows_the_original_openssl_error():
 
 def test_an_unrecognized_error_is_kept_on_one_line():
     assert describe("first\nsecond", TimeoutError()) == "first\\nsecond"
+
+
+DAY = 24 * 60 * 60
+
+
+def log_at(texts_by_time):
+    """Give one topic each text in turn, and return the logged texts and the ``Problems``."""
+    problems = Problems(None, "a:7000", float, (logged := []).append)
+    for now, text in texts_by_time.items():
+        problems.set_problem("topic", text)
+        problems._log_topics(now)
+    return logged, problems
+
+
+def test_a_problem_whose_duration_changes_is_logged_once_a_day():
+    logged, _ = log_at({now: f"the time is {10**6 - now} s ahead" for now in (0, 1, DAY - 1, DAY, DAY + 1)})
+    assert logged == ["the time is 1000000 s ahead", "the time is 913600 s ahead"]
+
+
+def test_another_problem_of_the_same_topic_is_logged_at_once():
+    texts = ["10.0.0.1 is silent for 5 s", "10.0.0.2 is silent for 5 s", "1 server failed", "2 server failed"]
+    assert log_at(dict(enumerate(texts)))[0] == texts
+
+
+def test_a_problem_that_has_ended_is_forgotten_after_a_day():
+    _, problems = log_at({0: "first", 1: "second", DAY: None})
+    assert [*problems._log_again_at] == ["second"]
