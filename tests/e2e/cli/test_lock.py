@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -188,6 +189,25 @@ def test_steps_of_a_script_do_not_outlive_the_lock(server, number, setup):
         assert process.wait(WAIT_TIMEOUT) == (4 if number == signal.SIGSTOP else -number)
 
 
+def children_of(pid):
+    return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+
+
+@linux_only
+def test_step_of_a_script_ends_if_all_processes_of_pyraft_are_killed(server):
+    step = """signal.signal(signal.SIGHUP, signal.SIG_IGN)
+os.killpg(0, signal.SIGTSTP)  # The supervisor resumes the step once it has finished its own start.
+print(os.getppid(), flush=True); time.sleep(100)"""
+    with start(server, "all killed", "--", *script(step)) as process:
+        shell = int(process.stdout.readline())
+        [supervisor] = children_of(process.pid)
+        own = [process.pid, supervisor, *({*children_of(supervisor)} - {shell})]
+        for number in signal.SIGSTOP, signal.SIGKILL:  # None of them gets to react to the end of another.
+            for pid in reversed(own):
+                os.kill(pid, number)
+        assert process.communicate(timeout=WAIT_TIMEOUT)[0] == ""  # The step would keep the pipe open.
+
+
 @linux_only
 @pytest.mark.parametrize("setup", ["", "os.setsid()"], ids=["same group", "own session"])
 def test_lock_is_held_until_a_step_has_finished_handling_sigterm(server, setup):
@@ -210,6 +230,8 @@ def test_daemon_of_a_program_that_finished_keeps_running(server):
     code, pid, _ = run(server, "daemon", "--", "sh", "-c", "sleep 100 >/dev/null 2>&1 & echo $!")
     assert code == 0
     assert not has_ended(pid)
+    if sys.platform == "linux":  # A killed process that awaits its parent has no descriptors.
+        eventually(lambda: sorted(os.listdir(f"/proc/{int(pid)}/fd")) == ["0", "1", "2"])
     os.kill(int(pid), signal.SIGKILL)
 
 
