@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from pyraft import Client, ReloadableConfig
+from pyraft.cli.main import main
 from pyraft.messages import AskRequest
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
@@ -142,6 +143,20 @@ def test_commands_on_a_removed_member_say_so_at_once(members, tmp_path, capsys):
     pyraft("get", "a", "--timeout", 0.2, servers=[removed], code=3)
     assert "Run the command on" not in capsys.readouterr().err
     pyraft("put", "a", "b", servers=[removed, leader])
+
+
+def test_strict_check_fails_only_for_the_directory_of_a_removed_member(members, tmp_path, capsys):
+    leader, _, removed = members.found(3)
+    leader.raft.remove_server("n3").result(WAIT_TIMEOUT)
+    eventually(RaftInternals(removed.raft).find_removal)
+    for way in [tmp_path / "n1"], ["--servers", f"{removed.clients},{leader.clients}"]:
+        eventually(lambda way=way: main(["status", *map(str, way), "--strict"]) == 0, "the cluster is ready")
+    capsys.readouterr()
+
+    checked = json.loads(pyraft("status", tmp_path / "n3", "--strict", "--json", code=1))
+
+    assert checked["not_ready"] == ["n3 is not a member of the cluster"]
+    pyraft("status", tmp_path / "n3")
 
 
 @pytest.mark.parametrize(
