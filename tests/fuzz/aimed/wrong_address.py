@@ -94,7 +94,8 @@ class WrongAddress(AimedFault):
         cause = f"expected {owner.id} at {owner.address}, but {receiver.id} responded"
         if self._onset == "discovery":  # The sender takes no part yet, so there may be no quorum.
             cluster.scheduler.sleep(2 * self._timeout)
-            self._expect_report(sender, cause)
+            if not cluster.checker.has_intact_state(sender):  # An admission makes the response unnecessary.
+                self._expect_report(sender, cause)
             return
         self._expect_service()
         if self._onset in ("ask", "read"):

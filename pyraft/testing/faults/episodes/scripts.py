@@ -380,6 +380,8 @@ def run_random_script(stage: Stage, rng: Random, script: Script | None = None) -
             return
         stage.bring_all_back()
         stage.checks.check_all_caught_up(cluster.servers.values())
+        if initial is bootstrap:  # A voter without any entry is as good as lost once the first leader fails.
+            stage.checks.check_quiescence(stage.healthy)
     script = script or rng.choices(list(SCRIPTS), list(SCRIPTS.values()))[0]
     leader = stage.checks.check_leader(stage.healthy)
     if leader is not None:
