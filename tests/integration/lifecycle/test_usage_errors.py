@@ -43,6 +43,14 @@ def test_argument_of_wrong_type_is_rejected(tmp_path, options, text):
         open_alone(tmp_path, **options)
 
 
+def test_the_status_asks_only_for_start_until_the_server_is_started(tmp_path):
+    raft = open_alone(tmp_path)
+    problems = raft.status().problems
+    with raft:
+        assert problems == ("this server has not been started: call start(), or use it in a with block",)
+        assert problems[0] not in raft.status().problems
+
+
 def test_apply_checks_the_command_then_the_server_then_the_timeout(tmp_path):
     raft = open_alone(tmp_path)
     size = raft.config.max_command_bytes
