@@ -12,9 +12,12 @@ from pyraft import (
     Raft,
     ReadTimeoutError,
     Sessions,
+    SnapshotFailedError,
     VersionedFSM,
     dispatch,
 )
+from pyraft.raft import RaftInternals
+from pyraft.testing import local_cluster
 from pyraft.testing.sim_kv import OnDiskKvFsm
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.banks import Bank, SecondBank
@@ -52,10 +55,10 @@ def start(tmp_path):
     """Return a function that starts a member for each state machine, on the directories of the previous call."""
     with ExitStack() as stack:
 
-        def start(*fsms):
+        def start(*fsms, **changes):
             stack.close()
             network, names = InmemNetwork(), [f"n{number + 1}" for number in range(len(fsms))]
-            settings = config() if len(fsms) > 1 else config(SINGLE_SERVER_TIMEOUT)
+            settings = config(**changes) if len(fsms) > 1 else config(SINGLE_SERVER_TIMEOUT)
             rafts = []
             for name, fsm in zip(names, fsms, strict=True):
                 options = {"bootstrap": dict(zip(names, names, strict=True)), "config": settings}
@@ -172,3 +175,19 @@ def test_a_replicated_class_migrates_once_every_member_has_it(start, wrap, old, 
     first, second = followers(rafts := start(*(wrap(new()) for _ in range(3))))
     assert [first.migrate().result(), second.migrate().result()] == [2, 2]
     eventually(lambda: {raft._node.context.fsm.capabilities.schema().version for raft in rafts} == {2})
+
+
+def test_a_migrated_backup_founds_no_cluster_in_which_a_member_has_the_old_release(start, tmp_path):
+    with local_cluster(SecondBank, size=1) as (source,):
+        source.backup(earlier := tmp_path / "earlier.backup").result(WAIT_TIMEOUT)
+        source.migrate(WAIT_TIMEOUT).result()
+        source.backup(migrated := tmp_path / "migrated.backup").result(WAIT_TIMEOUT)
+    founder, old = start(SecondBank(), Bank(), allow_new_cluster=False)
+    eventually(lambda: RaftInternals(founder).founding_error() is None, "the founder waits")
+
+    with pytest.raises(SnapshotFailedError, match="class version 2, which is missing on n2"):
+        founder.found(migrated).result(WAIT_TIMEOUT)
+
+    founder.found(earlier).result(WAIT_TIMEOUT)
+    elect([founder, old])
+    assert pay(old) == 10

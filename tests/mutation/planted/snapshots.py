@@ -164,4 +164,41 @@ RESTORE_LISTINGS = Suite(
     ),
 )
 
-SUITES = (INTERRUPTED_RESTORES, SNAPSHOTS, FOREIGN_SNAPSHOTS, RESTORE_LISTINGS)
+RESTORED_VERSIONS = Suite(
+    "a restore is refused exactly if a member reports that it lacks the backup's class version",
+    ("tests/sim/safety/test_restore_versions.py",),
+    (
+        (
+            "restored-version-too-new-accepted",
+            "core/members/code_versions.py",
+            'answer.get("migrates_to", version) < version]',
+            "False]",
+        ),
+        (
+            "restored-version-too-old-accepted",
+            "core/members/code_versions.py",
+            'answer.get("oldest_version", 1) > version]',
+            "False]",
+        ),
+        (
+            "restored-version-refused-for-a-partial-answer",
+            "core/members/code_versions.py",
+            'answer.get("oldest_version", 1)',
+            'answer.get("oldest_version", answer["migrates_to"])',
+        ),
+        (
+            "restored-version-needs-every-answer",
+            "core/members/code_versions.py",
+            " if call.done() and call.exception() is None}",
+            "}",
+        ),
+        (
+            "restored-version-taken-from-the-application",
+            "_fsm/versions.py",
+            "int(vars(fsm).get(_MIGRATED, 1))",
+            'int(vars(fsm).get("version", 1))',
+        ),
+    ),
+)
+
+SUITES = (INTERRUPTED_RESTORES, SNAPSHOTS, FOREIGN_SNAPSHOTS, RESTORE_LISTINGS, RESTORED_VERSIONS)
