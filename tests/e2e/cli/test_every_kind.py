@@ -34,11 +34,19 @@ PASTS = {
     "migration": "ant bee migrate cat dog",
     "snapshot, migration": "ant compact bee migrate cat dog",
     "migration, snapshot": "ant compact bee migrate cat snapshot dog",
+    "migration, compaction": "ant migrate bee compact cat dog",
     "migration, no log": "ant bee migrate cat dog compact",
 }
 HOSTED = {"raft": KINDS, "server": KINDS, "server with store": ["dispatch", "replicated", "sqlite"]}
-MERGED = {"raft": KINDS, "server": ["replicated", "sqlite", "store"], "server with store": ["dispatch"]}
-"""For each host, the kinds that a merge tests. Each has a snapshot, after its migration if it has one."""
+MERGED = {
+    ("raft", "snapshot"): ["plain", "batching", "on disk"],
+    ("raft", "migration, compaction"): KINDS,
+    ("server", "snapshot"): ["store"],
+    ("server", "migration, compaction"): ["replicated", "sqlite"],
+    ("server", "snapshot, migration"): ["replicated", "sqlite"],
+    ("server with store", "migration, snapshot"): ["dispatch"],
+}
+"""The kinds that a merge tests. After a compaction, no older snapshot can hide a refusal of the newest."""
 
 NEEDS_NO_TEST_HERE = {
     *["serve", "dev", "status", "verify", "migrate", "members", "ca", "completion"],
@@ -51,10 +59,9 @@ def rows():
     for host, names in HOSTED.items():
         for name in names:
             migrates = len(KINDS[name].classes) > 1
-            merged_past = "migration, snapshot" if migrates else "snapshot"
             for past, steps in PASTS.items():
                 if migrates or "migrate" not in steps:
-                    marks = [] if name in MERGED[host] and past == merged_past else [pytest.mark.nightly]
+                    marks = [] if name in MERGED.get((host, past), ()) else [pytest.mark.nightly]
                     yield pytest.param((name, host, past), id=f"{name}-{host}-{past}", marks=marks)
 
 
@@ -144,7 +151,6 @@ def cell(row, build, tmp_path, capsys):
     return Cell(*build(*row), tmp_path, capsys)
 
 
-@pytest.mark.quick
 def test_each_offline_command_has_a_test():
     tested = {name.split("_")[1] for name in globals() if name.startswith("test_")}
     commands = {name.replace("-", "") for name in make_parser().commands.choices}
