@@ -4,7 +4,7 @@ from io import BytesIO
 
 import pytest
 
-from pyraft import RaftShutdownError, Replicated, Sessions, SnapshotFailedError, VersionedFSM, command
+from pyraft import FSM, RaftShutdownError, Replicated, Sessions, SnapshotFailedError, VersionedFSM, command
 from pyraft.messages import AskRequest
 from pyraft.store import SqliteFSM
 from pyraft.store._sessions.dispatch import class_versions
@@ -190,3 +190,32 @@ def test_a_stop_does_not_wait_for_a_silent_member():
         script.until(lambda: rule.held)
         n1.raft.shutdown().result(TIMEOUT / 2)
         assert isinstance(restored.exception(0), RaftShutdownError)
+
+
+class Forwarding(FSM):
+    """An application's wrapper, behind which a member cannot report its class version."""
+
+    def __init__(self, inner):
+        self._inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self._inner, name)
+
+    def apply(self, log):
+        return self._inner.apply(log)
+
+    def snapshot(self):
+        return self._inner.snapshot()
+
+    def restore(self, source):
+        self._inner.restore(source)
+
+
+@WRAPPERS
+def test_members_behind_a_wrapper_of_the_application_accept_a_migrated_backup(wrap):
+    file = backup(kind := KINDS["replicated"], 2, wrap)
+    new = kind.classes[1]
+    with Releases(kind, new, new, new, wrap=lambda fsm: wrap(Forwarding(fsm))) as (script, *servers):
+        servers[0].raft.restore(file).result(10)
+
+        assert script.states(*servers) == {(1, "SAVED")}
