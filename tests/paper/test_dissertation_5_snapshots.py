@@ -195,6 +195,7 @@ def test_step_6_entries_after_a_matching_snapshot_are_retained():
         assert send_snapshot(s.s2, last=(3, 1)).success
         eventually(lambda: s.fsm.restored == [b"from the leader"])
         assert s.raft.last_index == 5
+        assert stored_terms(s) == [(4, 2), (5, 2)]
 
         s.s2.sends(append_request(3, prev=(5, 2), commit=5))
         eventually(lambda: s.fsm.state == b"command 5", "they are applied from this server's own log")

@@ -1,6 +1,7 @@
 """Tests for Waiters, which blocks callers' threads until a condition holds."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -43,7 +44,9 @@ def test_wait_continues_while_condition_is_false():
 
 def test_notification_between_check_and_wait_is_not_lost():
     # The condition becomes true right after the first check, before the waiter is registered.
-    waiters = Waiters(RUNTIME)
+    runtime = Mock(wraps=RUNTIME)
+    runtime.signal.return_value = Mock(wait=lambda _: pytest.fail("no notification would end this wait"))
+    waiters = Waiters(runtime)
     checks = []
 
     def holds():

@@ -14,6 +14,8 @@ from math import inf
 import pytest
 
 from pyraft import Config
+from pyraft.errors import WrongStateError
+from pyraft.raft import RaftInternals
 from pyraft.server import Gateway
 from tests.support.client_scripts import ClientScript
 from tests.support.write_scripts import MOMENT, WriteScript
@@ -60,6 +62,19 @@ def test_a_state_is_served_without_a_quorum_only_if_it_is_recent_enough(id, conf
         assert [is_served(max_age) for max_age in (AGE, 0, 2 * AGE, inf)] == [False, False, True, True]
         assert not is_served(2 * AGE, seen=missed.index)
         assert reader.fsm.commands == [b"old"]
+        gateway.close()
+
+
+def test_a_wrong_state_is_not_served_at_any_age():
+    with WriteScript() as (_, _, n2, _):
+        gateway = Gateway(n2.raft, n2.fsm, runtime=n2.raft._runtime)
+        gateway.refresh().result(1)
+
+        RaftInternals(n2.raft).refusal.set_replay("a result has changed")
+
+        assert all(
+            isinstance(gateway.refresh(max_age).exception(5), WrongStateError) for max_age in (AGE, inf)
+        )
         gateway.close()
 
 

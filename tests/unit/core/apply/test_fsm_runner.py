@@ -292,8 +292,8 @@ def test_is_fatal_can_make_application_error_stop_server():
             return True
 
     running = Running(Strict(ValueError("diverged")))
-    running.apply(b"bad")
 
+    assert isinstance(running.apply(b"bad")[0].exception(WAIT_TIMEOUT), FSMFailedError)
     assert isinstance(running.joined(), FSMFailedError)
 
 

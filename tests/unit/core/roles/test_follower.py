@@ -138,6 +138,16 @@ def test_truncated_configuration_is_rolled_back():
     assert node.state.configuration == S1_TO_S3
 
 
+def test_only_the_truncated_one_of_two_configurations_is_rolled_back():
+    node = server("1", term=1)
+    changes = [configuration_entry(2, 1, "s1", "s2"), configuration_entry(3, 1, "s1", "s2", "s4")]
+    on_append_entries(node, append_request(1, prev=(1, 1), logs=changes))
+
+    on_append_entries(node, append_request(2, prev=(2, 1), logs=entries("2", first=3)))
+
+    assert node.state.configuration == voters("s1", "s2")
+
+
 def test_replacement_configuration_takes_effect():
     node = server("1", term=1)
     on_append_entries(node, append_request(1, prev=(1, 1), logs=[configuration_entry(2, 1, "s1", "s2")]))

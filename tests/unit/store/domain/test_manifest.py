@@ -7,6 +7,7 @@ import pytest
 from msgpack import ExtType, Timestamp
 
 from pyraft import CommandFailedError, Log, Replicated, command
+from pyraft.store import extensions
 from pyraft.store._encoding.codec import pack, unpack
 from pyraft.store.domain.calls import Call, decode_call, encode_call
 from pyraft.store.domain.manifest import Manifest, missing_elements, pack_manifests, used_elements
@@ -87,7 +88,8 @@ def admit(till, amount):
     return data
 
 
-def test_an_admitted_call_is_judged_by_the_manifest_at_its_entry():
+@pytest.mark.parametrize("session", [b"", extensions.do(1, 1, 1)], ids=["direct", "remote"])
+def test_an_admitted_call_is_judged_by_the_manifest_at_its_entry(session):
     adopt_manifests(till := Till(), pack_manifests({1: Manifest(active=PAY)}))
     early = admit(till, 1)
     late_record = dict(till._replicated.checked)
@@ -95,7 +97,7 @@ def test_an_admitted_call_is_judged_by_the_manifest_at_its_entry():
     till._replicated.checked.update(late_record)  # The gateway's thread may finish its check only now.
     for data in (early, admit(till, 2)):
         with pytest.raises(CommandFailedError, match="no longer has"):
-            till.apply(Log(1, data=data))
+            till.apply(Log(1, data=data, extensions=session))
 
 
 def test_admitted_calls_that_are_never_applied_take_bounded_memory():
