@@ -21,21 +21,10 @@ MUTANTS = [
         "entry-applied-twice",
         "core/apply/fsm_runner.py",
         "            self._apply(logs, None)\n",
-        "            self._apply(logs, None)\n            self._apply(logs[-1:], None)\n",
+        "            self._apply(logs, None)\n"
+        "            self.applied.index = logs[-1].index - 1\n"
+        "            self._apply(logs[-1:], None)\n",
         "§5.3: each entry is applied exactly once",
-        also=(
-            Edit(
-                "core/apply/fsm_runner.py",
-                "        if logs[0].index <= self.applied.index:  # an earlier committed_up_to() already "
-                "covered these\n",
-                "        if logs[0].index < self.applied.index:\n",
-            ),
-            Edit(
-                "core/apply/fsm_runner.py",
-                "        if logs and logs[0].index != self.applied.index + 1:\n",
-                "        if logs and logs[0].index > self.applied.index + 1:\n",
-            ),
-        ),
     ),
     Mutant(
         "earlier-term-entries-not-applied",

@@ -121,8 +121,8 @@ MUTANTS = [
     Mutant(
         "startup-resets-log-only-in-memory",
         "core/state/node_log.py",
-        "            self.reset(snapshot)\n",
-        "            self.last, self.first_index = snapshot, 0\n",
+        "self._replaced, self.first_index = (self.first_index, self.last.index), 0",
+        "self.first_index = 0",
         "the log that a received snapshot replaced stays in the log store, and a later startup fails",
     ),
     Mutant(

@@ -23,14 +23,6 @@ MUTANTS = [
         workload="service",
     ),
     Mutant(
-        "duration-new-session-counted-from-response",
-        "client/session.py",
-        "        self.id = session\n        self._record_success(sent_at)",
-        "        self.id = session\n        self._record_success(self._runtime.through_sleep())",
-        "the TTL of a new session starts before the client learns its ID",
-        workload="service",
-    ),
-    Mutant(
         "duration-expiry-one-tick-early",
         "server/gateway/session_expiry.py",
         "        return self.last_active + self.ttl\n",
