@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 
 from tests.mutation.simulated.catalogue import MUTANTS
+from tests.mutation.simulated.caught_by import is_seed, read_checks, write_checks
 from tests.mutation.simulated.mutant import Mutant
 from tests.mutation.simulated.planting import PROJECT, DoesNotFitError, mutated_files, replace_code
-from tests.mutation.simulated.run import QUICK_SEED, Runner, report
+from tests.mutation.simulated.run import Search, run
 from tests.mutation.simulated.staleness import reference_error, stale_references
 
 
@@ -22,8 +23,13 @@ def test_catalogue_has_enough_mutants_with_unique_names():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
 
 
-def test_scripts_exist():
-    assert all((PROJECT / mutant.script).is_file() for mutant in MUTANTS if mutant.script)
+def test_every_mutant_has_a_recorded_seed_or_an_existing_test():
+    checks = read_checks()
+
+    assert checks.keys() == {mutant.name for mutant in MUTANTS}, 'run make mutants ARGS="name of the mutant"'
+    for test in {check for check in checks.values() if not is_seed(check)}:
+        file, *_, function = test.partition("[")[0].split("::")
+        assert f"def {function}(" in (PROJECT / file).read_text(encoding="utf-8"), f"{test} does not exist"
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -82,30 +88,6 @@ def test_reference_errors_are_recognized_even_when_wrapped(output, is_broken):
     assert bool(reference_error(output)) == is_broken
 
 
-@pytest.mark.nightly
-def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(capsys):
-    # The first dies at import, the others in a server's thread, where the simulator reports a violation.
-    working = named("own-vote-saved-after-requests")
-    indent = working.before.removesuffix(working.before.lstrip())
-    mutants = [
-        replace(with_code("import pyraft.moved"), name="ModuleNotFoundError"),
-        replace(working, name="NameError", after=f"{indent}renamed()", also=()),
-        replace(working, name="AttributeError", after=f"{indent}self.renamed()", also=()),
-    ]
-    runner = Runner(mutants, max_seeds=20, seconds=1.0, jobs=1)
-    for record in runner.records.values():
-        record.tried, record.calm = QUICK_SEED, False
-
-    runner.run()
-
-    assert not report(runner)
-    output = capsys.readouterr().out
-    assert "0 escaped, 3 broken" in output
-    for error, record in runner.records.items():
-        assert (record.caught, record.tried) == (None, QUICK_SEED + 1)
-        assert f"BROKEN: {error}: {error}" in output
-
-
 def test_a_mutant_that_changes_only_comments_is_stale():
     assert stale_references(with_code("# a comment")) == ["no change to the code of core/state/node_state.py"]
 
@@ -132,44 +114,81 @@ def test_edit_must_match_exactly_once():
             mutated_files(Mutant("wrong", "core/state/node_state.py", before, "", "nothing"))
 
 
+@pytest.fixture
+def judge(tmp_path):
+    """A function that runs mutants with the given record, and returns their verdicts and the new record."""
+
+    def run_with(mutants, checks, seconds=0.0, tests=()):
+        path = tmp_path / "caught_by.json"
+        write_checks(checks, path)
+        results = run(mutants, Search(seconds, tests), 1, path)
+        return [results[mutant.name].verdict for mutant in mutants], read_checks(path)
+
+    return run_with
+
+
+NO_COMMIT = named("no-op-not-appended")  # Every seed catches it.
+OVERTAKEN = named("overtaken-restore-not-skipped")
+OVERTAKEN_TESTS = "tests/sim/safety/test_overtaken_restores.py"
+HARMLESS = with_code("unused = 0")
+
+
 @pytest.mark.nightly
-@pytest.mark.parametrize(("short_seeds", "length"), [(0, "long"), (20, "short")])
-def test_mutant_is_caught_within_a_few_seeds(short_seeds, length):
-    name = "adopted-term-not-saved"  # One mutant is enough here, because `make mutants` runs them all.
-    runner = Runner([named(name)], max_seeds=20, short_seeds=short_seeds, seconds=1.0, jobs=1)
-    runner.records[name].tried = QUICK_SEED
+def test_recorded_seed_is_tried_first_and_a_missing_one_is_searched_for(judge):
+    mutants = [replace(NO_COMMIT, name=name) for name in ("short", "long", "new")]
+    recorded = {"short": "short seed 5", "long": "long seed 1", "not selected": "short seed 9"}
 
-    runner.run()
-
-    assert runner.records[name].caught is not None
-    assert runner.records[name].length == length
+    assert judge(mutants, recorded, seconds=60) == (["caught"] * 3, recorded | {"new": "short seed 0"})
 
 
+@pytest.mark.nightly
+def test_harmless_mutant_escapes_its_recorded_check_and_the_search(judge):
+    mutants = [replace(HARMLESS, name=name) for name in ("seed", "test")]
+    recorded = {"seed": "short seed 1", "test": read_checks()[OVERTAKEN.name]}
+
+    assert judge(mutants, recorded, seconds=0.5) == (["ESCAPED"] * 2, recorded)
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize(
-    ("results", "is_caught"),
-    [(["test", ""], True), (["test", "test"], False), ([""], False)],
-    ids=["fails with the mutant", "always fails", "never fails"],
+    ("recorded", "tests"),
+    [(f"{OVERTAKEN_TESTS}::test_renamed", ()), ("short seed 0", (OVERTAKEN_TESTS,))],
+    ids=["in the file of a renamed test", "among the given tests"],
 )
-def test_script_counts_only_if_it_passes_without_the_mutant(monkeypatch, results, is_caught):
-    mutant, pending = named("overtaken-restore-not-skipped"), iter(results)
-    monkeypatch.setattr("tests.mutation.simulated.run.find_failing_test", lambda *_: next(pending))
-    runner = Runner([mutant], jobs=1)
+def test_a_single_test_is_found_and_recorded(judge, recorded, tests):
+    verdicts, checks = judge([OVERTAKEN], {OVERTAKEN.name: recorded}, tests=tests)
 
-    runner._try_script(mutant.name)
-
-    assert report(runner) == is_caught
+    assert (verdicts, checks) == (["caught"], {OVERTAKEN.name: read_checks()[OVERTAKEN.name]})
 
 
 @pytest.mark.nightly
-def test_harmless_mutant_is_not_caught():
-    harmless = Mutant(
-        "harmless", "core/state/node_state.py", "import struct\n", "import struct  # as before\n", "nothing"
-    )
-    runner = Runner([harmless], max_seeds=QUICK_SEED + 1, short_seeds=2, seconds=1.0, jobs=1)
-    runner.records["harmless"].tried = QUICK_SEED
+def test_a_test_that_also_fails_without_the_mutant_does_not_count(judge, tmp_path, monkeypatch, capsys):
+    (tmp_path / "failing.py").write_text("def pytest_runtest_call():\n    raise ValueError('always')\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTEST_PLUGINS", "failing")
+    recorded = {HARMLESS.name: read_checks()[OVERTAKEN.name]}
 
-    runner.run()
+    assert judge([HARMLESS], recorded) == (["NOT COUNTED"], recorded)
+    assert "also fails without it: ValueError: always" in capsys.readouterr().out
 
-    record = runner.records["harmless"]
-    assert (record.caught, record.tried, record.calm) == (None, QUICK_SEED + 1, True)
-    assert record.tried_short == 2
+
+@pytest.mark.nightly
+def test_pinned_digests_do_not_count(judge):
+    assert judge([NO_COMMIT], {}, tests=("tests/sim/smoke/test_digests.py",)) == (["ESCAPED"], {})
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("tests", [(), (OVERTAKEN_TESTS,)], ids=["seeds", "tests"])
+def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(judge, tests, capsys):
+    # The first dies at import, the others in a server's thread, where the simulator reports a violation.
+    working = named("own-vote-saved-after-requests")
+    indent = working.before.removesuffix(working.before.lstrip())
+    mutants = [
+        replace(with_code("import pyraft.moved"), name="ModuleNotFoundError"),
+        replace(working, name="NameError", after=f"{indent}renamed()", also=()),
+        replace(working, name="AttributeError", after=f"{indent}self.renamed()", also=()),
+    ]
+
+    assert judge(mutants, {}, seconds=5, tests=tests) == (["BROKEN"] * 3, {})
+    output = capsys.readouterr().out
+    assert all(f"{mutant.name}: {mutant.name}" in output for mutant in mutants)

@@ -84,7 +84,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
     assert [stage for stage in stages if run(project, stage).returncode] == []
     assert sorted(targets()) == sorted(whole)
     assert run(project, nightly).stdout.endswith("\n1 passed in 0.1s\n")
-    assert targets() == ["simulate-each", "test-sqlite", "test-nightly"]
+    assert targets() == ["simulate-each", "test-sqlite", "test-nightly", "mutants"]
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
@@ -108,7 +108,8 @@ def test_a_failed_command_fails_the_run(project, failing, stage, is_alone):
 
 
 @pytest.mark.parametrize(
-    "failing", ["python * pyuwsgi", "make simulate-each*", "make test-sqlite *", "make test-nightly *"]
+    "failing",
+    ["python * pyuwsgi", "make simulate-each*", "make test-sqlite *", "make test-nightly *", "make mutants"],
 )
 def test_a_failed_command_fails_the_nightly_stage(project, failing):
     assert run(project, "nightly", failing=failing).returncode == 1

@@ -7,7 +7,7 @@ To add one, append it to the module of its subject. Write ``file``, ``before`` a
 literals, and use absolute imports in ``after``. The text in ``before`` must occur exactly once in the file.
 ``tests/mutation/test_simulated.py`` fails when a change to the library leaves a mutant stale.
 
-If no seed can be relied on to catch a mutant, write a test in ``tests/sim/`` and name its file in ``script``.
+``caught_by.json`` names the seed or the test that catches each mutant. CONTRIBUTING.md says how to update it.
 """
 
 from . import (

@@ -168,7 +168,6 @@ MUTANTS = [
         "self._is_forced = request.is_forced",
         "self._is_forced |= request.is_forced",
         "after a forced transfer has failed, the next one does not wait for its target",
-        script="tests/sim/safety/test_later_transfers.py",
     ),
     Mutant(
         "later-stall-judged-by-first-voters",
@@ -176,6 +175,5 @@ MUTANTS = [
         "if self._leadership.silenced_turn != self._main_thread.turn:",
         "if self._leadership.silenced_turn < 0:",
         "a leader keeps its clients in a stall, because a voter was down during an earlier one",
-        script="tests/sim/safety/test_client_failover.py",
     ),
 ]

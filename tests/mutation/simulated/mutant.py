@@ -24,9 +24,7 @@ class Mutant:
         source: The rule, defect or risk that the mutant is based on.
         also: Further edits, for a bug that needs changes in several places.
         threads: Whether the bug appears only under certain thread interleavings.
-        workload: The workload whose seeds must catch the bug, such as "core" or "service".
-        script: The path of a file of scripted simulations that runs before the seeds, for a bug that seeds
-            rarely reach or whose harm no checker reports.
+        workload: The workload whose seeds can catch the bug, such as "core" or "service".
     """
 
     name: str
@@ -37,7 +35,6 @@ class Mutant:
     also: tuple[Edit, ...] = ()
     threads: bool = False
     workload: str = "core"
-    script: str = ""
 
     @property
     def edits(self) -> tuple[Edit, ...]:

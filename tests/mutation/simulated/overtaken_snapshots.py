@@ -30,7 +30,6 @@ MUTANTS = [
         "        if meta.index <= self._applied.index or meta.index < self._fsm_log.snapshot.index:\n",
         "        if meta.index <= self._applied.index:\n",
         "loading a snapshot that a newer one has overtaken delays the follower by a whole restore",
-        script="tests/sim/safety/test_overtaken_restores.py",
     ),
     Mutant(
         "overtaken-restore-takes-newer-position",

@@ -1,10 +1,12 @@
-"""Apply a mutant to a copy of the library."""
+"""Apply a mutant to a copy of the library, or to the modules that this process imports."""
 
 import re
 import shutil
-from hashlib import blake2b
-from importlib.machinery import EXTENSION_SUFFIXES
+import sys
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, SourceFileLoader
+from importlib.util import spec_from_file_location
 from pathlib import Path
+from types import CodeType
 
 from .mutant import Mutant
 
@@ -89,11 +91,31 @@ def copy_library(target: Path, mutant: Mutant | None = None) -> None:
             stale.unlink()
 
 
-def library_digest() -> str:
-    """Return a digest of the source files of the library and of the fuzzer."""
-    digest = blake2b(digest_size=8)
-    for path in sorted(
-        path for folder in ("pyraft", "tests/fuzz") for path in (PROJECT / folder).rglob("*.py")
-    ):
-        digest.update(path.relative_to(PROJECT).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
-    return digest.hexdigest()
+def plant_in_imports(mutant: Mutant) -> None:
+    """Make this process import the mutated files instead of the originals. It must not have imported them."""
+    loaders = {}
+    for file, text in mutated_files(mutant).items():
+        name = f"pyraft/{file}".removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        assert name not in sys.modules, f"{name} is already imported"
+        loaders[name] = _TextLoader(name, str(PROJECT / "pyraft" / file), text)
+    sys.meta_path.insert(0, _Finder(loaders))
+
+
+class _TextLoader(SourceFileLoader):
+    """A loader that compiles the given text, and neither reads nor writes the file's cached bytecode."""
+
+    def __init__(self, name: str, path: str, text: str) -> None:
+        super().__init__(name, path)
+        self._text = text
+
+    def get_code(self, fullname: str) -> CodeType:
+        return compile(self._text, self.path, "exec")
+
+
+class _Finder:
+    def __init__(self, loaders: dict[str, _TextLoader]) -> None:
+        self._loaders = loaders
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        loader = self._loaders.get(name)
+        return loader and spec_from_file_location(name, loader.path, loader=loader)

@@ -154,7 +154,6 @@ MUTANTS = [
         "configurations.latest_index != configurations.committed_index or node.id not in voters",
         "configurations.latest_index == configurations.committed_index and node.id not in voters",
         "dissertation §4.2.2: a leader that is removing itself forms no quorum with one of three voters",
-        script="tests/sim/safety/reads/test_follower_reads.py",
     ),
     Mutant(
         "direct-round-counts-demoted-leader",
@@ -162,6 +161,5 @@ MUTANTS = [
         " or node.id not in voters",
         "",
         "dissertation §4.2.2: a leader has no vote between the commit of its demotion and its step-down",
-        script="tests/sim/safety/reads/test_deposed_leader.py",
     ),
 ]

@@ -10,7 +10,6 @@ MUTANTS = (
         after="(0, self._internals.restored_index)",
         source="the leadership can leave and return between two searches",
         workload="leases",
-        script="tests/sim/safety/leases/test_timers.py",
     ),
     Mutant(
         name="worker-lease-timers-survive-a-restore",
@@ -19,7 +18,6 @@ MUTANTS = (
         after="(token, 0)",
         source="a restore into the same cluster keeps the token",
         workload="leases",
-        script="tests/sim/safety/leases/test_timers.py",
     ),
     Mutant(
         name="worker-lease-timers-survive-a-stall",
@@ -28,7 +26,6 @@ MUTANTS = (
         after="elif stall := 0:",
         source="no worker can renew while the leader is paused",
         workload="leases",
-        script="tests/sim/safety/leases/test_timers.py",
     ),
     Mutant(
         name="worker-lease-expiry-has-no-token",
@@ -37,7 +34,6 @@ MUTANTS = (
         after="self._raft.apply(self._expire(name))",
         source="another leader may renew the lease between the decision and the command",
         workload="leases",
-        script="tests/sim/safety/leases/test_expiries.py",
     ),
     Mutant(
         name="worker-lease-is-renewed-while-it-expires",
@@ -54,7 +50,6 @@ MUTANTS = (
         after="        expiring = self._expiring\n",
         source="any member can serve a linearizable read, but only the leader's timers count",
         workload="leases",
-        script="tests/sim/safety/leases/test_expiries.py",
     ),
     Mutant(
         name="worker-lease-is-renewed-under-a-recurring-token",
@@ -63,7 +58,6 @@ MUTANTS = (
         after=":",
         source="a token is unique only once its entry is committed",
         workload="leases",
-        script="tests/sim/safety/leases/test_expiries.py",
     ),
     Mutant(
         name="worker-lease-never-expires",
@@ -80,6 +74,5 @@ MUTANTS = (
         after="        if False:",
         source="a server that leads again must not append what it decided in an earlier term",
         workload="leases",
-        script="tests/sim/safety/test_tokens.py",
     ),
 )
