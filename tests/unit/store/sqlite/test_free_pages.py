@@ -204,3 +204,14 @@ def test_copy_is_rejected_if_a_consistent_list_names_a_page_in_use(damage, opene
     for page in root, intact.index(body[:16]) // 512 + 1, intact.index(body[-16:]) // 512 + 1:
         with pytest.raises(ValueError, match="corrupt"):
             peer.restore(io.BytesIO(overwrite(first_leaf, page)[1]))
+
+
+def test_the_only_free_page_is_blank_although_it_is_a_trunk(opened):
+    fsm = opened("source")
+    fsm.run("INSERT INTO erased VALUES (?)", SECRET * 80)  # This takes one overflow page.
+    fsm.run("DELETE FROM erased")
+    fsm.commit({})
+
+    data = snapshot_of(fsm)
+
+    assert number_at(data, FREE_COUNT) == 1 and SECRET not in data
