@@ -6,6 +6,7 @@ version has applied each entry. To add a kind, write its classes, and add a row 
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from decimal import Decimal
 
 from pyraft import (
     FSM,
@@ -61,8 +62,6 @@ class VersionedBatching2(VersionedBatching, version=2): ...
 
 
 class Dispatching(VersionedFSM, version=1):
-    """A class like that of docs/tutorial/build-a-service.md."""
-
     def __init__(self):
         self.places, self.retries = {}, RetryCache()
 
@@ -88,6 +87,31 @@ class Dispatching(VersionedFSM, version=1):
 
 
 class Dispatching2(Dispatching, version=2): ...
+
+
+@dataclass(frozen=True)
+class Word:
+    text: str
+    weight: Decimal
+
+
+class Typed(dispatch.Service, version=1, types=[Word]):
+    """A class like that of docs/tutorial/build-a-service.md."""
+
+    def __init__(self):
+        self.entries: dict[int, Word] = {}
+
+    @property
+    def words(self):
+        return [word.text for word in self.entries.values()]
+
+    @dispatch.since(1)
+    def add(self, log, word: Word) -> Word:
+        self.entries[log.index] = Word(spelled(word.text, self.version), word.weight)
+        return self.entries[log.index]
+
+
+class Typed2(Typed, version=2): ...
 
 
 class OnDisk(OnDiskKvFsm):
@@ -177,6 +201,9 @@ KINDS = {
     "versioned": Kind((Versioned, Versioned2)),
     "versioned batching": Kind((VersionedBatching, VersionedBatching2)),
     "dispatch": Kind((Dispatching, Dispatching2), lambda cls, word: dispatch.encode(word, cls.add, word)),
+    "service": Kind(
+        (Typed, Typed2), lambda cls, word: dispatch.encode(word, cls.add, Word(word, Decimal(1)))
+    ),
     "on disk": Kind((OnDisk,)),
     "versioned on disk": Kind((VersionedOnDisk, VersionedOnDisk2)),
     "replicated": Kind((Objects, Objects2), _call, lambda fsm: [*holder_of(fsm).words]),
