@@ -11,11 +11,12 @@ from math import inf
 from typing import Any
 
 from .links import LinkFinder, places
-from .record_format import CALL_BYTES, CHUNK_ITEMS, Chunk, Encoder, Values, batches, write_chunk
+from .record_format import CHUNK_ITEMS, Chunk, Encoder, Values, batches, write_chunk
 from .values import CONTAINERS, MAPPINGS, MAX_DEPTH, MUTABLE, SCALARS, Types
 
 _INSPECTED_ITEMS = 100_000  # They take a few milliseconds.
 _COPY_COST = 12  # Copying a container takes as long as encoding this many scalars.
+_COPY_BYTES = 1024  # It also takes less time and memory than encoding strings of this length.
 _RECORD_COST = 4  # Encoding a record takes at least as long as this many scalars.
 _FIRST_COPIES = 3  # The containers that are copied on the way to one whose copy pays off.
 
@@ -43,8 +44,9 @@ class Capture(Encoder):
             yield from super().encode_batch(batch, outer)
 
     def encode_chunk(self, batch: Values, chunk: Chunk) -> Iterator[bytes | Values]:
-        if chunk.size > CALL_BYTES and (copy := self._copy_batch(batch, inf)) is not None:
-            return iter([copy])  # It shares the long strings.
+        has_long_strings = chunk.size > _COPY_BYTES * sum(map(len, chunk.levels))
+        if has_long_strings and (copy := self._copy_batch(batch, inf)) is not None:
+            return iter([copy])
         if chunk.has_mutable_record:
             self.links.add_places(batch, places(batch, self.types))
         else:
