@@ -12,17 +12,23 @@ from typing import Any
 
 from .links import LinkFinder, places
 from .record_format import CHUNK_ITEMS, Chunk, Encoder, Values, batches, write_chunk
+from .sinks import can_take_long
 from .values import CONTAINERS, MAPPINGS, MAX_DEPTH, MUTABLE, SCALARS, Types
 
 _INSPECTED_ITEMS = 100_000  # They take a few milliseconds.
-_COPY_COST = 12  # Copying a container takes as long as encoding this many scalars.
+# The relative times of copying a container, and of encoding one of its items instead.
+_COPY_COST, _RECORD_COST, _SCALAR_COST = 24, 4, 0.25
 _COPY_BYTES = 1024  # It also takes less time and memory than encoding strings of this length.
-_RECORD_COST = 4  # Encoding a record takes at least as long as this many scalars.
 _FIRST_COPIES = 3  # The containers that are copied on the way to one whose copy pays off.
 
 
 class _CostlyCopyError(Exception):
     """Encoding the values takes less time than copying them."""
+
+
+class _KeyEncoder(Encoder):
+    def encode_chunk(self, batch: Values, chunk: Chunk) -> Iterator[bytes]:
+        return write_chunk(chunk)
 
 
 class Capture(Encoder):
@@ -32,7 +38,7 @@ class Capture(Encoder):
         super().__init__(types)
         self.links = LinkFinder(types)
         self._immutable = SCALARS if types is None else types.immutable
-        self._uninspected: float = _INSPECTED_ITEMS
+        self._uninspected, self._can_take_long = _INSPECTED_ITEMS, can_take_long.get()
         self._credit: float = 0
 
     def encode_batch(self, batch: Values, outer: Values) -> Iterator[bytes | Values]:
@@ -57,8 +63,18 @@ class Capture(Encoder):
         with self.links.inside(container):
             yield from super().encode_container(container, outer)
 
-    def encode_keys(self, keys: Iterable[Any]) -> Iterator[Values]:
-        return batches(keys)
+    def encode_keys(self, keys: Iterable[Any]) -> Iterator[bytes | Values]:
+        for batch in batches(keys):
+            yield from _KeyEncoder(self.types).encode(batch) if self._has_mutable_key(batch) else [batch]
+
+    def _has_mutable_key(self, keys: Iterable[Any]) -> bool:
+        """A record can be a key although it holds a list, in a field that is not compared."""
+        has_records = self.types is not None and bool(self.types.records)
+        return has_records and self._must_inspect and not self._is_immutable(tuple(keys))
+
+    @property
+    def _must_inspect(self) -> bool:
+        return self.types is not None and (self._can_take_long or self.types.has_mutable_records)
 
     def _copy_batch(self, batch: Values, credit: float) -> Values | None:
         self._credit, copied = credit, list[Any]()
@@ -75,12 +91,16 @@ class Capture(Encoder):
         self._credit -= _COPY_COST
         if kind not in CONTAINERS or len(value) > CHUNK_ITEMS or self._credit < 0 or not depth:
             raise _CostlyCopyError
+        if kind in MAPPINGS and self._has_mutable_key(value):
+            raise _CostlyCopyError
         if kind in MUTABLE:
             copied.append(value)
         contents = tuple(value.values() if kind in MAPPINGS else value)
         if kind in MUTABLE and self._is_immutable(contents):
             if contents:
-                self._credit += len(contents) * (1 if type(contents[-1]) in SCALARS else _RECORD_COST)
+                self._credit += len(contents) * (
+                    _SCALAR_COST if type(contents[-1]) in SCALARS else _RECORD_COST
+                )
             return value.copy()
         items = [self._copy(each, copied, depth - 1) for each in contents]
         return kind(zip(value, items, strict=True) if kind in MAPPINGS else items)
@@ -89,7 +109,7 @@ class Capture(Encoder):
         """Return whether no part of any value can change."""
         if values and type(values[0]) in MUTABLE:
             return False
-        must_inspect = self.types is not None and self.types.has_mutable_records
+        must_inspect = self._must_inspect
         verdict = self._inspect(values) if must_inspect or self._uninspected > 0 else None
         if verdict is not None or must_inspect:
             return bool(verdict)

@@ -11,9 +11,10 @@ from decimal import Decimal, getcontext
 from enum import Enum, Flag, IntEnum
 from functools import cached_property
 from random import Random
-from typing import Annotated, Any, ClassVar, Literal, NewType, Protocol, TypedDict
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, NewType, Protocol, TypedDict
 
 import pytest
+from pydantic import AwareDatetime, EmailStr
 
 from pyraft import BatchingFSM, CommandFailedError, ConfigError, Log, RetryCache, dispatch
 from pyraft._fsm.capabilities import capabilities_of, capture_digest
@@ -115,6 +116,12 @@ def later(default, name="note"):
         ((), {}, [Flag("Rights", "A")], "types= cannot have Rights"),
         ((), {}, [Status.NEW], "types= takes classes"),
         ((), {}, [Status, Enum("Status", "A")], "have the name Status"),
+        (
+            (),
+            {},
+            [make_dataclass("Slotted", [], bases=(type("Base", (), {"__slots__": ["x"]}),), frozen=True)],
+            r"slot Slotted\.x",
+        ),
         ((), {}, [later("aisle")], r"Seat\.note must default to None"),
         ((), {}, [later(None, "nose")], "names nose, which Seat does not have"),
         ((), {"restore": since(1)(lambda self, log: None)}, [], r"rename Shop\.restore"),
@@ -134,6 +141,7 @@ def test_the_class_statement_refuses_what_cannot_work(bases, body, types, text):
         ("tags", set, "attribute tags: .*keys of a dict"),
         ("logger", logging.getLogger, "attribute logger: .*outside the instance"),
         ("version", lambda: 1, "version belong"),
+        ("ping", int, "hides the command"),
         ("retries", int, "retries and version belong"),
         ("token", lambda: os.urandom(8), "two new instances differ"),
         ("users", lambda: DEFAULTS, "share a list or dict in the attribute users"),
@@ -145,6 +153,9 @@ def test_the_start_refuses_a_new_instance_that_cannot_be_replicated(name, make, 
     class Shop(Service, version=1):
         def __init__(self):
             setattr(self, name, make())
+
+        @since(1)
+        def ping(self, log): ...
 
     with pytest.raises(ConfigError, match=text):
         check_versioned(Shop())
@@ -174,6 +185,7 @@ class Counting:
 
 class Ordinary(Counting, Service, version=1, types=[Box]):
     PRICES: ClassVar[Mapping[str, set[int]]] = {"tea": {1}}
+    ALLOWED: ClassVar[frozenset[str]]
     logger: logging.Logger = logging.getLogger()
 
     def __init__(self):
@@ -184,6 +196,9 @@ class Ordinary(Counting, Service, version=1, types=[Box]):
 
     @since(1)
     def note(self, log: Log, a: Json, b: Options, c: Sequence[Box], d: Named, e: Annotated[object, set]): ...
+
+    @since(1)
+    def mail(self, log: Log, to: EmailStr, at: AwareDatetime, id: Box[Mutable]): ...
 
 
 class Overriding(Ordinary):
@@ -263,7 +278,9 @@ def test_a_new_cluster_runs_the_rules_of_its_first_writer_and_a_past_keeps_its_v
         Bank().apply(Log(data=old_put("k", "a").data.replace(b'"put"', b'"pay"')))
 
 
-@pytest.mark.parametrize("default", [None, "", 0, Decimal(0), field(default_factory=tuple)], ids=str)
+@pytest.mark.parametrize(
+    "default", [None, "", 0, Decimal(0), field(default_factory=tuple[str, ...])], ids=str
+)
 def test_members_of_two_releases_stay_equal_through_any_rollout_and_rollback(default):
     rng, releases = Random(4), [release(1), release(2, default)]
     members = [releases[0][0]() for _ in range(3)]
@@ -338,6 +355,14 @@ def test_check_release_refuses_an_undeclared_edit(tmp_path, edit, text):
     record(edited(), calls, tmp_path)
 
     assert text in refusal(edited(**edit), calls, tmp_path)
+
+
+def test_check_release_refuses_another_order_of_fields_that_sort(tmp_path):
+    def release(*names):
+        return type("Queue", (edited(),), {}, types=[NamedTuple("Job", [(name, int) for name in names])])
+
+    record(release("rank", "id"), calls := [dispatch.encode("k", edited().ping)], tmp_path)
+    assert "has Job.id at position 2" in refusal(release("id", "rank"), calls, tmp_path)
 
 
 def started(fsm, now=10**18):

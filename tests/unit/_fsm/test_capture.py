@@ -1,6 +1,7 @@
 """What ``Records`` does while commands wait: what it defers, and which lists and dicts stay shared."""
 
 import tracemalloc
+from dataclasses import dataclass, field
 from functools import reduce
 from hashlib import sha256
 from random import Random
@@ -11,6 +12,7 @@ from pyraft import FSM, Records
 from pyraft._fsm import capture, record_format
 from pyraft._fsm.capabilities import capture_digest
 from pyraft._fsm.records import without_links
+from pyraft._fsm.sinks import can_take_long
 from tests.support.banks import restored, written
 from tests.support.services import Box, Pair, Row, Shelf, Status, contents, scramble
 
@@ -104,6 +106,16 @@ def test_links_have_a_permanent_format_and_stay_out_of_a_digest():
     assert capture_digest(shared)() == capture_digest(apart)()
 
 
+def test_links_stay_out_of_a_digest_that_the_application_computes():
+    class Hashing(Plain):
+        def digest(self):
+            return sha256(written(self.snapshot())).digest()
+
+    shared, apart = Hashing(), Hashing()
+    shared.values, apart.values = [[]] * 2, [[], []]
+    assert capture_digest(shared)() == capture_digest(apart)()
+
+
 def encoded_at_once(fsm):
     return sum(len(part) for parts in Records(fsm)._parts.values() for part in parts if type(part) is bytes)
 
@@ -113,7 +125,7 @@ def encoded_at_once(fsm):
     "layout",
     [
         lambda table: {tenant: table(300) for tenant in range(20)},
-        lambda table: {tenant: table(5) for tenant in range(1000)},
+        lambda table: {tenant: table(9) for tenant in range(1000)},
         lambda table: [
             {"name": "a", "rows": [*table(300).values()], "more": {"x": table(9)}} for _ in range(20)
         ],
@@ -186,6 +198,23 @@ def test_a_callers_list_in_a_record_of_a_large_state_fails_one_snapshot_and_tear
     other.values[0].item.append("later")
 
     assert restored(state(True), written(captured)).values[0] == Box(["a"])
+
+
+def test_an_offline_capture_finds_such_a_record_at_once_even_as_a_key(monkeypatch):
+    @dataclass(frozen=True)
+    class Tag:
+        number: int
+        note: str = field(compare=False)
+
+    monkeypatch.setattr(capture, "_INSPECTED_ITEMS", 0)
+    for count in 2, 300:
+        fsm = type("Tags", (Shelf,), {}, types=[Tag])()
+        fsm.values = {Tag(number, ["a"]): Box(1) for number in range(count)}
+        with can_take_long.set(True):
+            captured, before = fsm.snapshot(), repr(fsm.values)
+        scramble([tag.note for tag in fsm.values])
+
+        assert repr(restored(type(fsm)(), written(captured)).values) == before
 
 
 def test_a_property_does_not_hide_the_attribute_that_it_replaces():
