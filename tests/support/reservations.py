@@ -43,12 +43,15 @@ def definitions(*sources):
         for node in body:
             match node:
                 case ast.ClassDef():
-                    yield node.name, [ast.unparse(each) for each in (*node.bases, *node.keywords)]
+                    parts = *node.decorator_list, *node.bases, *node.keywords
+                    yield node.name, [ast.unparse(each) for each in parts]
                     yield from visit(node.body, f"{node.name}.")
                 case ast.FunctionDef() | ast.AsyncFunctionDef():
                     yield scope + node.name, ast.unparse(node)
                 case ast.Assign():
                     yield scope + ast.unparse(node.targets[0]), ast.unparse(node)
+                case ast.AnnAssign():
+                    yield scope + ast.unparse(node.target), ast.unparse(node)
                 case ast.ImportFrom():
                     yield from ((alias.name, node.module) for alias in node.names)
                 case ast.Expr(ast.Constant()):

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import runpy
 import shlex
 import shutil
 import signal
@@ -12,6 +13,7 @@ from contextlib import suppress
 from hashlib import sha256
 from xmlrpc.client import ServerProxy
 
+from pyraft import dispatch
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import kill_all
 from tests.support.project import PROJECT
@@ -23,7 +25,8 @@ COPY, DEVELOP, REQUEST, TEST, *_PRODUCTION = blocks(PAGE, "sh")
 SET_UP, START, STATUS, CHECK, DEPLOY, MIGRATE, BY_HAND, LINK, MOVE = _PRODUCTION
 
 UNHEALTHY = "`pyraft status --strict` must succeed first"
-OVERDUE_HOLD = b'{"call":"hold","with":{"seat":"late","owner":"ann","seconds":0},"key":null,"since":1}'
+STATE = runpy.run_path(str(WORKERS / "seats.py"))
+OVERDUE_HOLD = dispatch.encode(None, STATE["Seats"].hold, "late", "ann", 0)
 DIGEST = sha256(b"secret").hexdigest()
 SUPERVISORD = """
 [supervisord]
@@ -60,6 +63,11 @@ def copy_project(home):
     append(project / "flask_app.py", 'app.get("/login")(lambda: {})\n')
     append(project / "django_app/views.py", 'urlpatterns.append(path("login", lambda _: respond(200, {})))\n')
     return project
+
+
+def holds_overdue_seat(client):
+    """Hold the seat "late" for no time, and return whether it was free."""
+    return isinstance(client.apply(OVERDUE_HOLD).result(), STATE["Seat"])
 
 
 def install_second_release(project):

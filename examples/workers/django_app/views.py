@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from cluster import RequestError, ask, authenticate, bounded, explain, retry_key, submit
+from cluster import RequestError, ask, authenticate, bounded, explain, present, retry_key, submit
 from django.contrib.auth.decorators import login_not_required
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import path
@@ -39,20 +39,20 @@ def api(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
 @require_POST
 def hold(request: HttpRequest, seat: str) -> HttpResponse:
     key, owner = retry_key(request.headers.get), bounded("owner", request.GET.get("owner"))
-    return respond(*submit(key, Seats.hold, bounded("seat", seat), owner, 600))
+    return respond(*present(submit(key, Seats.hold, bounded("seat", seat), owner, 600)))
 
 
 @api
 @require_POST
 def buy(request: HttpRequest, seat: str) -> HttpResponse:
     key, owner = retry_key(request.headers.get), bounded("owner", request.GET.get("owner"))
-    return respond(*submit(key, Seats.buy, bounded("seat", seat), owner))
+    return respond(*present(submit(key, Seats.buy, bounded("seat", seat), owner)))
 
 
 @api
 @require_safe
 def get(request: HttpRequest, seat: str) -> HttpResponse:
-    return respond(200, ask(ReadableSeats.lookup, seat))
+    return respond(*present(ask(ReadableSeats.lookup, seat)))
 
 
 urlpatterns = [path("seats/<seat>/hold", hold), path("seats/<seat>/buy", buy), path("seats/<seat>", get)]

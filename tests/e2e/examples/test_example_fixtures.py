@@ -17,7 +17,7 @@ MISTAKES = {
     "overdue": (
         "seats.py",
         "return [seat for",
-        "return [self.seats.update({seat: each | {'late': 1}}) or seat for",
+        "return [self.seats.update({seat: Seat(State.FREE)}) or seat for",
         CHANGED,
     ),
     "version": ("queries.py", "int(self.version)", "self.seats.clear() or self.version", CHANGED),

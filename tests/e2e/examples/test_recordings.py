@@ -44,7 +44,7 @@ def test_pages_show_the_tests_of_the_examples():
     added = before_edit + after_edit
 
     assert (SEATS / "test_commands.py").read_text().endswith(first)
-    second = first.replace("\n]\n", f"\n]\n{added}").replace("check_release\n", "check_release, migration\n")
+    second = first.replace("\n]\n", f"\n]\n{added}")
     assert (SECOND / "test_commands.py").read_text().endswith(second)
     assert (SHOP / "test_commands.py").read_text().endswith(shop_tests()[1])
 
@@ -193,11 +193,15 @@ def test_late_recording_fails_and_changes_nothing_without_the_commit_or_with_new
 
 
 FORGOTTEN_GATES = {
-    "refusal": (' if self.version >= 2 else "the seat is taken"', ""),
+    "refusal": ("Refusal.TAKEN", "Refusal.NOT_BOUGHT"),
     "limit": ("if self.version >= 2:", "if True:"),
-    "command": ("since(2)", "since(1)"),
-    "parameter": (", note=2", ""),
-    "attribute": ("Any]] = {}\n\n", "Any]] = {0: frozendict()}\n\n"),
+    "command": ("since(2)\n    def", "since(1)\n    def"),
+    "parameter": (", note=2)\n    def", ")\n    def"),
+    "type": ("@dispatch.since(2)\n@", "@"),
+    "field": ("@dispatch.since(1, note=2)\n@", "@"),
+    "member": ("@dispatch.since(1, NOT_BOUGHT=2)\n", ""),
+    "attribute": ("Refund] = []", "Refund] = [Refund(0, '', '')]"),
+    "filled field": ("note=note", "note=note or 'none'"),
 }
 
 
@@ -213,10 +217,10 @@ def test_first_recording_finds_a_forgotten_gate(tmp_path, gate):
 @pytest.mark.parametrize(
     ("folder", "name", "old", "new"),
     [
-        (SEATS, "seats.py", 'record["until"] <= now', 'record["until"] < now'),
-        (SEATS, "seats.py", 'each["until"] <= now', 'each["until"] < now'),
+        (SEATS, "seats.py", " or record.is_overdue(time_of(log))", ""),
+        (SEATS, "seats.py", "self.until <= now", "self.until < now"),
         (SECOND, "seats.py", "600", "601"),
-        (SECOND, "seats.py", "note: str | None = None", "note: str | None = ''"),
+        (SECOND, "seats.py", "note: str | None = None)", "note: str | None = '')"),
         (SHOP, "release1.py", "2.50", "2.75"),
         (SHOP, "release1.py", "units < 1", "units < 0"),
     ],

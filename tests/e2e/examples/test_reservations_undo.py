@@ -4,6 +4,7 @@ import runpy
 import shlex
 import sys
 from contextlib import closing, contextmanager
+from datetime import datetime
 
 import pytest
 
@@ -63,7 +64,8 @@ def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path)
         assert int(log[-1].split()[0]) > int(entry) + 25_000
         service.env |= {"ENTRY": entry, "BACKUP": str(backup)}
         assert service.run(REWIND).startswith(f"started from the backup {backup},")
-        assert service.run(shlex.join([sys.executable, "-c", READ])) == f"{held[1]}\n"
+        seat = STATE["Seat"](STATE["State"].HELD, "ann", datetime.fromisoformat(held[1]["until"]))
+        assert service.run(shlex.join([sys.executable, "-c", READ])) == f"{seat}\n"
 
         service.run("pyraft restore rewound.backup --yes")
         for name in NAMES:
@@ -74,11 +76,11 @@ def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path)
 def test_the_correcting_command_changes_only_what_is_still_wrong():
     exec(CORRECT, names := dict(STATE))
     correct, fsm = names["correct"], STATE["Seats"]()
-    free, (_, held), (_, sold) = fsm.get("a1"), fsm.hold(Log(), "a1", "ann", 60), fsm.buy(Log(), "a1", "ann")
+    free, held, sold = fsm.get("a1"), fsm.hold(Log(), "a1", "ann", 60), fsm.buy(Log(), "a1", "ann")
 
-    assert [correct(fsm, Log(), "a1", sold, right)[0] for right in (held, free)] == [200, 409]
+    assert [correct(fsm, Log(), "a1", sold, right) for right in (held, free)] == [True, False]
     assert fsm.seats == {"a1": held}
-    assert correct(fsm, Log(), "a1", held, free)[0] == 200
+    assert correct(fsm, Log(), "a1", held, free)
     assert fsm.seats == {}
 
 

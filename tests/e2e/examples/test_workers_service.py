@@ -22,12 +22,12 @@ from tests.support.workers import (
     LINK,
     MIGRATE,
     MOVE,
-    OVERDUE_HOLD,
     STATUS,
     UNHEALTHY,
     Machines,
     append,
     edit,
+    holds_overdue_seat,
     install_second_release,
 )
 
@@ -42,24 +42,26 @@ REFUND_ROUTES = {
     "flask_app.py": """
 @app.post("/seats/<seat>/refund")
 def refund(seat):
-    return respond(*submit(retry_key(request.headers.get), Seats.refund, seat, request.args["owner"]))
+    return respond(*present(submit(retry_key(request.headers.get), Seats.refund, seat, request.args["owner"])))
 """,
     "django_app/views.py": """
 @api
 def refund(request, seat):
-    return respond(*submit(retry_key(request.headers.get), Seats.refund, seat, request.GET["owner"]))
+    return respond(*present(submit(retry_key(request.headers.get), Seats.refund, seat, request.GET["owner"])))
 
 urlpatterns.append(path("seats/<seat>/refund", refund))
 """,
 }
 FAULTY_READ = """
     @query
-    def lookup(self, seat: str) -> dict[str, Any]:
-        return self.seats.setdefault(seat, {"state": "free"}) if seat == "stray" else self.get(seat)
+    def lookup(self, seat: str) -> Seat:
+        return self.seats.setdefault(seat, self.get(seat)) if seat == "stray" else self.get(seat)
 """
 OTHER_FORMAT = """
-    def restore(self, source):
-        raise ValueError("unknown snapshot format")
+def restore(self, source):
+    raise ValueError("unknown snapshot format")
+
+ReadableSeats.restore = restore
 """
 EMBEDDING_HOOK = """
 def post_worker_init(worker):
@@ -69,16 +71,18 @@ def post_worker_init(worker):
     cluster.use(embed(cluster.DATA, id={name!r}, members={members}, fsm="queries:ReadableSeats", tls=False))
 """
 SLOW_LOAD = """
-    def restore(self, source):
-        import os, pathlib, time
+def restore(self, source, original=ReadableSeats.restore):
+    import os, pathlib, time
 
-        if "SUPERVISOR_ENABLED" in os.environ:
-            (loading := pathlib.Path("loading")).touch()
-            while loading.exists():
-                time.sleep(0.05)
-            if os.path.exists("fails"):
-                os._exit(1)
-        super().restore(source)
+    if "SUPERVISOR_ENABLED" in os.environ:
+        (loading := pathlib.Path("loading")).touch()
+        while loading.exists():
+            time.sleep(0.05)
+        if os.path.exists("fails"):
+            os._exit(1)
+    original(self, source)
+
+ReadableSeats.restore = restore
 """
 
 
@@ -99,10 +103,10 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
         held, bought = service.send("n1", HOLD, "k1"), service.send("n2", "/seats/a1/buy?owner=ann", "k2")
         assert (held[0], service.send("n3", "/seats/a1")) == (200, bought)
         with Client(service.socket("n3"), timeout=WAIT_TIMEOUT) as client:
-            assert client.apply(OVERDUE_HOLD).result()[0] == 200
+            assert holds_overdue_seat(client)
         eventually(lambda: service.send("n3", "/seats/late") == FREE, "a member ends the hold", pause=0.1)
 
-        edit(service.add_release("n3", "careless") / "seats.py", "the seat is taken", "choose another seat")
+        edit(service.add_release("n3", "careless") / "seats.py", "Refusal.TAKEN", "Refusal.NOT_HELD")
         append(service.add_release("n3", "unreadable") / "queries.py", OTHER_FORMAT)
         assert service.run_when_healthy("n3", CHECK, "careless")[0] == 1  # It compares too few commands.
         assert {service.send("n3", HOLD, f"refused {number}")[0] for number in range(110)} == {409}
@@ -135,7 +139,7 @@ def test_three_members_lose_nothing_through_a_killed_leader_and_the_second_relea
             assert service.shell("n1", MIGRATE) == (0, "migrated the state from class version 1 to 2\n")
 
         refunds = [service.send(name, REFUND, "refund") for name in NAMES]
-        assert refunds == [refunds[0]] * 3 and refunds[0][1]["refund"] > bought[1]["ticket"]
+        assert refunds == [refunds[0]] * 3 and refunds[0][1]["id"] > bought[1]["ticket"]
         assert [service.send(name, HOLD, "k1") for name in NAMES] == [held] * 3
         service.check_healthy()
 
