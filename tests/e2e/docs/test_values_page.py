@@ -179,6 +179,8 @@ PLACES = {
     "Attribute": as_attribute,
     "Field of a record": lambda sample: as_attribute(Box(sample)).content,
 }
+# A command may store such a record, as the page says below its tables.
+REFUSING = {("A `list` or `dict` of values", "Field of a record"): lambda sample: as_argument(Box(sample))}
 
 
 def test_the_table_has_the_rows_and_columns_of_this_test():
@@ -192,8 +194,8 @@ def test_a_cell_of_the_table(kind, place):
             # Unlike equality, the text shows each part's type, the digits of a Decimal, and NaN.
             assert repr(PLACES[place](sample)) == repr(sample)
         else:
-            with pytest.raises(TypeError, match="cannot be replicated|no snapshot can keep"):
-                PLACES[place](sample)
+            with pytest.raises((TypeError, ValueError), match="cannot be replicated|no snapshot can keep"):
+                REFUSING.get((kind, place), PLACES[place])(sample)
 
 
 @pytest.mark.parametrize("kind", [Rights, Mutable, Model])
@@ -216,6 +218,14 @@ def test_the_class_statement_refuses_the_annotation_of_a_command():
         class Shelf(dispatch.Service, version=1):
             @dispatch.since(1)
             def put(self, log, tags: set[str]): ...
+
+
+def test_the_class_statement_refuses_the_annotation_of_an_attribute():
+    with pytest.raises(ConfigError, match="tags"):
+
+        class Shelf(dispatch.Service, version=1):
+            def __init__(self):
+                self.tags: dict[str, set[str]] = {}
 
 
 def test_the_start_refuses_an_attribute(tmp_path):
@@ -244,6 +254,10 @@ def test_check_fsm_finds_a_result_or_a_stored_value(name):
     shelf = holding({1})
     with pytest.raises((AssertionError, UserWarning), match="type set"):
         check_fsm(shelf, [dispatch.encode(None, getattr(shelf, name))])
+
+
+def test_a_stored_record_keeps_a_list():
+    assert as_attribute(Box([1])) == Box([1])
 
 
 def test_an_annotation_does_not_convert_an_argument():
