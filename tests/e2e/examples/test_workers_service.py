@@ -58,8 +58,10 @@ FAULTY_READ = """
         return self.seats.setdefault(seat, self.get(seat)) if seat == "stray" else self.get(seat)
 """
 OTHER_FORMAT = """
-def restore(self, source):
-    raise ValueError("unknown snapshot format")
+def restore(self, source, original=ReadableSeats.restore):
+    original(self, source)
+    if self.seats:  # The start also restores an empty state.
+        raise ValueError("unknown snapshot format")
 
 ReadableSeats.restore = restore
 """
@@ -74,13 +76,13 @@ SLOW_LOAD = """
 def restore(self, source, original=ReadableSeats.restore):
     import os, pathlib, time
 
-    if "SUPERVISOR_ENABLED" in os.environ:
+    original(self, source)
+    if self.seats and "SUPERVISOR_ENABLED" in os.environ:
         (loading := pathlib.Path("loading")).touch()
         while loading.exists():
             time.sleep(0.05)
         if os.path.exists("fails"):
             os._exit(1)
-    original(self, source)
 
 ReadableSeats.restore = restore
 """
