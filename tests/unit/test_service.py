@@ -113,7 +113,7 @@ def later(default, name="note"):
     ("bases", "body", "types", "text"),
     [
         ((), {}, [Mutable], r"types= cannot have Mutable.*frozen=True"),
-        ((), {}, [Flag("Rights", "A")], "types= cannot have Rights"),
+        ((), {}, [Flag("Rights", "A")], "types= cannot have Rights. Use a tuple of"),
         ((), {}, [Status.NEW], "types= takes classes"),
         ((), {}, [Status, Enum("Status", "A")], "have the name Status"),
         (
@@ -125,7 +125,7 @@ def later(default, name="note"):
         ((), {}, [later("aisle")], r"Seat\.note must default to None"),
         ((), {}, [later(None, "nose")], "names nose, which Seat does not have"),
         ((), {"restore": since(1)(lambda self, log: None)}, [], r"rename Shop\.restore"),
-        ((), {"total": cached_property(len)}, [], r"rename Shop\.total"),
+        ((), {"total": cached_property(len)}, [], r"make Shop\.total a plain"),
         ((type("Mixin", (), {"digest": id}),), {}, [], r"rename Mixin\.digest"),
         ((BatchingFSM,), {}, [], "derive from SqliteFSM"),
     ],
