@@ -9,34 +9,22 @@ import socket
 from contextlib import suppress
 from weakref import WeakSet
 
-_listening: WeakSet[socket.socket] = WeakSet()
-_accepted: set[int] = set()  # File descriptors, because asyncio does not expose a socket that can be closed.
+_sockets: WeakSet[socket.socket] = WeakSet()
 
 
 def register_listener(listener: socket.socket) -> None:
-    _listening.add(listener)
+    _sockets.add(listener)
 
 
-def register_connection(descriptor: int) -> None:
-    """Register a connection's file descriptor to be closed in forked children.
-
-    Unregister it before closing it, because its number may then be reused for another file.
-    """
-    _accepted.add(descriptor)
-
-
-def unregister_connection(descriptor: int) -> None:
-    _accepted.discard(descriptor)
+def register_connection(connection: socket.socket) -> None:
+    _sockets.add(connection)
 
 
 def _close_in_child() -> None:
-    for listener in list(_listening):
-        listener.close()
-    for descriptor in _accepted:
+    for each in list(_sockets):
         with suppress(OSError):
-            os.close(descriptor)
-    _listening.clear()
-    _accepted.clear()
+            each.close()
+    _sockets.clear()
 
 
 if hasattr(os, "register_at_fork"):

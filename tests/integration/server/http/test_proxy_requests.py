@@ -3,32 +3,19 @@
 import asyncio
 import hashlib
 import logging
-import socket
 
 import pytest
 
 from pyraft.server import AccessList, App
 from pyraft.server.http import protocol
-from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running, send_http
+from tests.support.raw_http import exchange
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("server"), 1) as (server,):
         yield server
-
-
-def connect(server):
-    host, port = server.clients.split(":")
-    return socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT)
-
-
-def exchange(server, request):
-    """Send ``request``, and return everything that the server sends until it closes the connection."""
-    with connect(server) as sock, sock.makefile("rb") as reader:
-        sock.sendall(request.encode())
-        return reader.read().decode()
 
 
 def call_app(server, method, path, headers=(), /, **scope):
@@ -64,31 +51,6 @@ def test_busy_member_is_alive_but_not_ready(server, monkeypatch):
     assert send_http(server, "GET", "/ready").status == 503
     monkeypatch.undo()
     assert send_http(server, "GET", "/v1/keys/smuggled").status == 404
-
-
-@pytest.mark.parametrize(
-    "head",
-    [
-        "HTTP/1.1\r\nConnection: Upgrade, close",
-        "HTTP/1.1\r\nConnection: Upgrade\r\nConnection: close",
-        "HTTP/1.0\r\nConnection: Upgrade",
-    ],
-)
-def test_upgrade_offer_in_the_last_request_of_a_connection_is_ignored(server, head):
-    rest = f"/v1/keys/colour {head}\r\nHost: localhost\r\nUpgrade: h2c\r\n"
-    assert exchange(server, f"PUT {rest}Content-Length: 3\r\n\r\nred").startswith("HTTP/1.1 204 ")
-    assert exchange(server, f"GET {rest}\r\n").endswith("\r\n\r\nred")
-    assert exchange(server, f"DELETE {rest}\r\n").startswith("HTTP/1.1 204 ")
-
-
-@pytest.mark.parametrize(("path", "field"), [("watch", b"id: "), ("overview", b"data: ")])
-def test_stream_to_an_http_1_0_client_is_not_chunked(server, path, field):
-    with connect(server) as sock, sock.makefile("rb") as reader:
-        sock.sendall(f"GET /v1/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
-        head = b"".join(iter(lambda: reader.readline().strip(), b""))
-        assert head.startswith(b"HTTP/1.1 200 ")
-        assert b"chunked" not in head
-        assert reader.readline().startswith(field)
 
 
 @pytest.mark.parametrize(
