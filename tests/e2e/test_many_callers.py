@@ -33,12 +33,11 @@ options = {"id": "n1", "bootstrap": f"n1={address}", "tls": Tls.from_secret(secr
 polls, release = [], asyncio.Event()
 
 async def app(scope, receive, send):
-    raft = scope["state"]["raft"]
     if scope["type"] == "lifespan":
         await receive()
         await send({"type": "lifespan.startup.complete"})
         await receive()
-        print("the lifespan ends while the member is", raft.state.name, flush=True)
+        print("the lifespan ends", flush=True)
         return await send({"type": "lifespan.shutdown.complete"})
     if scope["path"] == "/poll":
         polls.append(1)
@@ -88,11 +87,10 @@ def started(home, kind, limits, secret="", grace=5):
     address, clients = free_addresses(2)
     command = [sys.executable, "-c", MEMBER, kind, address, clients, secret, *map(str, (*limits, grace))]
     prefix, log = "/raft" if kind == "frontend" else "", home / "log"
+    options = {"cwd": home, "env": environment(), "stdin": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with (
         log.open("w") as output,
-        subprocess.Popen(
-            command, cwd=home, env=environment(), stdin=subprocess.PIPE, stdout=output, stderr=output
-        ) as process,
+        subprocess.Popen(command, stdout=output, **options) as process,
     ):
         try:
             eventually(lambda: get(f"{prefix}/v1/ready"), "the member is ready", pause=0.1)
@@ -103,6 +101,14 @@ def started(home, kind, limits, secret="", grace=5):
 
 def request(path):
     return f"GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer shop\r\n\r\n".encode()
+
+
+def operate(directory, start):
+    with socket.socket(socket.AF_UNIX) as operator:
+        operator.settimeout(WAIT_TIMEOUT)
+        operator.connect(f"{directory}/member.sock")
+        operator.sendall(f"{start} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        return read_response(operator)
 
 
 @pytest.mark.nightly(promises=["frontend-polls", "server-handshakes"])
@@ -123,14 +129,12 @@ def test_ten_times_as_many_callers_as_descriptors_harm_neither_member_nor_operat
             lambda: "rejecting new client connections" in member.log.read_text(), "the limit is logged"
         )
 
-        for command in "snapshot", "status":
-            code, *output = run_cli([command, "--servers", directory, "--timeout", str(WAIT_TIMEOUT)], {})
-            assert code == 0, output
+        code, output = run_cli(["status", directory, "--timeout", WAIT_TIMEOUT], {})
+        assert code == 0, output
+        assert b" 200 " in operate(directory, "POST /v1/snapshot")
         assert member.get(f"{member.prefix}/v1/health")
-        with socket.socket(socket.AF_UNIX) as operator:
-            operator.connect(f"{directory}/member.sock")
-            operator.sendall(request("/metrics"))
-            count = re.search(rb"\npyraft_connections_over_limit_total\S+ (\S+)", read_response(operator))[1]
+        metrics = operate(directory, "GET /metrics")
+        count = re.search(rb"\npyraft_connections_over_limit_total\S+ (\S+)", metrics)[1]
         assert float(count) > 1800
         assert member.log.read_text().count("ulimit -n") == 1
         assert "Traceback" not in member.log.read_text()

@@ -26,6 +26,7 @@ PROGRAMS = (
     "git",
     "haproxy",
     "ip",
+    "javac",
     "make",
     "go",
     "nginx",

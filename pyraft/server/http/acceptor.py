@@ -9,9 +9,9 @@ the kernel's queue.
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from .fork_safety import register_connection
 from .overload import OVERLOAD, describe_shortage, descriptor_limit
@@ -38,7 +38,7 @@ class Acceptor:
     """Accepts connections on the running event loop until ``close`` is called."""
 
     def __init__(
-        self, listener: socket.socket, connect: Callable[[socket.socket, bool], Coroutine[Any, Any, None]]
+        self, listener: socket.socket, connect: Callable[[socket.socket, bool], Awaitable[object]]
     ) -> None:
         """``connect`` receives each connection, and whether it is a surplus one."""
         self._listener, self._connect = listener, connect
@@ -85,13 +85,22 @@ class Acceptor:
                 OVERLOAD.count(describe_shortage())
                 seconds = _SURPLUS_SECONDS if _has_sent(connection) else 0.0
                 self._surplus.append(_Surplus(connection, self._loop.time() + seconds))
-            # An eager task gives the socket to the loop at once, so that even an early cancellation closes it.
-            handshake = asyncio.Task(self._connect(connection, is_surplus), loop=self._loop, eager_start=True)
-            handshake.add_done_callback(self._handshakes.discard)
-            self._handshakes.add(handshake)
+            # An eager task gives the socket to the loop at once, so even an early cancellation closes it.
+            asyncio.Task(self._shake_hands(connection, is_surplus), loop=self._loop, eager_start=True)
             if is_surplus and self._is_full():
                 self._pause()
                 return
+
+    async def _shake_hands(self, connection: socket.socket, is_surplus: bool) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._handshakes.add(task)
+        try:
+            await self._connect(connection, is_surplus)
+        except OSError:  # Like asyncio's server, ignore a failed handshake.
+            pass
+        finally:
+            self._handshakes.discard(task)
 
     def _is_full(self) -> bool:
         # Count only this port's own connections. Other code may hold its descriptors forever.

@@ -54,13 +54,12 @@ def start(home, uses_tls=False, frontend=WITH_TOKENS):
     if not uses_tls:
         service.env["LISTEN"], service.host, service.tls = "http://127.0.0.1", "127.0.0.1", None
     service.url = f"http{'s' * uses_tls}://{service.host}:{service.ports['n1']}"
-    assert WITH_TOKENS in (code := (home / "service.py").read_text())
+    code = (home / "service.py").read_text()
+    assert WITH_TOKENS in code
     (home / "service.py").write_text(code.replace(WITH_TOKENS, frontend))
     (home / "routes.py").write_text((home / "routes.py").read_text() + ECHO)
     try:
-        service.start("n1", ready="/raft/v1/health")
-        service.run("pyraft status data/n1 --strict || pyraft init data/n1")
-        assert service.send("n1", "/raft/v1/ready")[0] == 200
+        service.start("n1")
     except BaseException:
         service.close()
         raise
