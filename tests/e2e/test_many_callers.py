@@ -1,4 +1,4 @@
-"""A process with few file descriptors, or with thousands of callers, and the stop of a busy ``pyraft.run``."""
+"""A member with few file descriptors or thousands of callers, and the stop of a busy ``pyraft.run``."""
 
 import re
 import resource

@@ -124,7 +124,7 @@ class Acceptor:
 
 
 def _enable_keepalive(listener: socket.socket) -> None:
-    """Let the kernel notice a peer that vanishes during an upload or a long poll. Connections inherit this."""
+    """Let the kernel notice a peer that vanishes, as during an upload. Connections inherit this."""
     with suppress(OSError):
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEPALIVE.items():

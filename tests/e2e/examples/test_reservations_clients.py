@@ -29,8 +29,8 @@ import module java.net.http;
 void main(String[] arguments) throws Exception {
     var store = KeyStore.getInstance("PKCS12");
     store.load(null, null);
-    var authority = CertificateFactory.getInstance("X.509").generateCertificate(new FileInputStream("ca.pem"));
-    store.setCertificateEntry("pyraft", authority);
+    var certificates = CertificateFactory.getInstance("X.509");
+    store.setCertificateEntry("pyraft", certificates.generateCertificate(new FileInputStream("ca.pem")));
     var trust = TrustManagerFactory.getInstance("PKIX");
     trust.init(store);
     var tls = SSLContext.getInstance("TLS");

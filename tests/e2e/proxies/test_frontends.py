@@ -1,4 +1,4 @@
-"""Call the apps of three ``Frontend`` objects through nginx and HAProxy, configured as in the deployment guide."""
+"""Call the ``Frontend`` of three members through nginx and HAProxy, configured as in the deployment guide."""
 
 import ast
 import asyncio
