@@ -57,7 +57,11 @@ class Site:
 
     async def _wait(self, request: Request):
         await request.body()
-        await self._hold()
+        disconnect = asyncio.create_task(request.receive())  # Django listens like this during every view.
+        try:
+            await self._hold()
+        finally:
+            disconnect.cancel()
         return Response("done")
 
     async def _stream(self, kind: str = "plain", length: str = "", size: int = 1):
