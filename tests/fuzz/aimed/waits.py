@@ -8,6 +8,7 @@ from pyraft.core.state.problems import WAS_REMOVED
 from pyraft.errors import RaftShutdownError
 from pyraft.futures import RaftFuture
 from pyraft.log import LogType
+from pyraft.raft import RaftInternals
 from pyraft.testing.checkers.futures import leader_term, visible_commit
 from pyraft.testing.harness.cluster import BaseCluster
 from pyraft.testing.sim.server import SimServer
@@ -21,7 +22,7 @@ class WaitingApplication:
         self._cluster, self._checker, self._server = cluster, cluster.checker, server
         self._raft, self._group, self._read_seconds = server.raft, server.group, read_seconds
         self._leaderships = self._raft.leaderships()
-        self._led: dict[int, Leadership] = {}  # by term
+        self._led: list[tuple[int, Leadership]] = []  # Each has its term.
         self._futures: dict[str, RaftFuture[Any]] = {}
         self._visible = visible_commit(cluster, self._checker.observed)
         self._awaited, self._read_at = self._visible + 2, -1
@@ -35,12 +36,13 @@ class WaitingApplication:
             return
         term, applied = leader_term(self._server), self._raft.applied_index
         pending = [name for name, future in self._futures.items() if not future.done()]
-        if any(not each.lost.done() for led, each in self._led.items() if led != term):
+        current = [each for led, each in self._led if (led, each.token) == (term, self._token())]
+        if any(not each.lost.done() for _, each in self._led if each not in current):
             yield "Leadership.lost"
         if not self._server.is_serving:
             yield from pending if self._task.ended else ["leaderships"]
         elif self._server in self._checker.voter_sets.member_servers():
-            if term and term not in self._led:
+            if term and not current:
                 yield "leaderships"
             if self._read_at < applied and not self._is_refused:
                 yield "read(until=...)"
@@ -97,14 +99,21 @@ class WaitingApplication:
         if token >= len(committed) or self._lacks_commands(token):
             self._violate("I13", f"yielded a leadership before it applied entry {token}")
             return
-        # Tokens rise from leader to leader if each is the first committed index of its own term.
+        # Tokens rise from leader to leader if each is the first committed index of its own term, or the
+        # first after a restore in that term.
         term = committed[token].term
         is_own = term <= self._checker.seen(self._server.id).last_led_term
-        if not is_own or committed[token - 1].term == term or term <= max(self._led, default=0):
-            self._violate("I11", f"yielded the token {token}, which does not start a new term of its own")
-        if leadership.lost.done() and leader_term(self._server) == term:
+        is_first = committed[token - 1].term < term or self._checker.restores.is_user_restore(token - 1, term)
+        if not is_own or not is_first:
+            self._violate("I11", f"yielded the token {token}, which starts no term or restore of its own")
+        if self._led and token <= self._led[-1][1].token:
+            self._violate("I11", f"yielded the token {token} after {self._led[-1][1].token}")
+        if leadership.lost.done() and (leader_term(self._server), self._token()) == (term, token):
             self._violate("I11", f"reported the loss of term {term}, which it still leads")
-        self._led[term] = leadership
+        self._led.append((term, leadership))
+
+    def _token(self) -> int:
+        return RaftInternals(self._raft).token
 
     def _read(self) -> None:
         checker, self._read_at = self._checker, self._raft.applied_index

@@ -6,17 +6,9 @@ MUTANTS = (
     Mutant(
         name="worker-lease-timers-survive-an-election",
         file="_raft/leases.py",
-        before="(token, self._internals.restored_index)",
-        after="(0, self._internals.restored_index)",
+        before="if token != self._searched_in:",
+        after="if False:",
         source="the leadership can leave and return between two searches",
-        workload="leases",
-    ),
-    Mutant(
-        name="worker-lease-timers-survive-a-restore",
-        file="_raft/leases.py",
-        before="(token, self._internals.restored_index)",
-        after="(token, 0)",
-        source="a restore into the same cluster keeps the token",
         workload="leases",
     ),
     Mutant(
