@@ -16,6 +16,7 @@ from . import (
     elections,
     empty_disks,
     extensions,
+    leaders_task,
     leadership,
     lease_timing,
     leases,
@@ -65,6 +66,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *extensions.MUTANTS,
     *on_disk.MUTANTS,
     *releases.MUTANTS,
+    *leaders_task.MUTANTS,
     *wrong_state.MUTANTS,
     *worker_leases.MUTANTS,
 )

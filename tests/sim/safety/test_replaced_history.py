@@ -5,15 +5,30 @@ from io import BytesIO
 
 import pytest
 
-from pyraft import SnapshotFailedError
+from pyraft import Sessions, SnapshotFailedError
 from pyraft.testing.faults.recovering import recover
 from tests.support.epochs import Epochs
 from tests.support.simulated import QUICK, check_outcome, roles
 
 
+@pytest.fixture(params=["alone", "with sessions", "beside a store"])
+def new_fsm(request):
+    if request.param == "alone":
+        return Epochs
+    return lambda: Sessions(Epochs(), store=request.param == "beside a store")
+
+
 @pytest.fixture
-def cluster(start):
-    return start(3, 1, Epochs, replace(QUICK, trailing_logs=0))
+def cluster(start, new_fsm):
+    return start(3, 1, new_fsm, replace(QUICK, trailing_logs=0))
+
+
+def own(fsm):
+    return fsm.fsm if isinstance(fsm, Sessions) else fsm
+
+
+def state(fsm):
+    return own(fsm).state()
 
 
 def backup_and_lost_epoch(cluster):
@@ -24,21 +39,21 @@ def backup_and_lost_epoch(cluster):
 
 
 def common_state(cluster):
-    first, *others = [server.raft.read(Epochs.state, 10).result() for server in cluster.servers.values()]
-    assert all(state == first for state in others)
+    first, *others = [server.raft.read(state, 10).result() for server in cluster.servers.values()]
+    assert all(other == first for other in others)
     return first
 
 
 def calls(cluster):
-    return sum(server.fsm.calls for server in cluster.servers.values())
+    return sum(own(server.fsm).calls for server in cluster.servers.values())
 
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["the same cluster", "another cluster"])
-def test_a_restore_begins_an_epoch_above_every_lost_one(cluster, start, is_new):
+def test_a_restore_begins_an_epoch_above_every_lost_one(cluster, start, new_fsm, is_new):
     backup, lost = backup_and_lost_epoch(cluster)
     if is_new:
         cluster.close()
-        cluster = start(3, 2, Epochs, QUICK)
+        cluster = start(3, 2, new_fsm, QUICK)
     leader = cluster.leader()
     leader.raft.barrier().result(5)
 
@@ -47,7 +62,7 @@ def test_a_restore_begins_an_epoch_above_every_lost_one(cluster, start, is_new):
     epoch, replaced_at = common_state(cluster)
     assert epoch > lost
     assert replaced_at == [epoch]
-    assert calls(cluster) == leader.fsm.calls == 1
+    assert calls(cluster) == own(leader.fsm).calls == 1
     assert cluster.apply(b"move") > epoch
     check_outcome(cluster)
 
@@ -58,7 +73,7 @@ def test_no_read_sees_the_backup_without_the_new_epoch(cluster):
         server.restore_delay = 0.02
     restored, reads = cluster.leader().raft.restore(backup), []
     while not restored.done():
-        reads += [server.raft.read(lambda fsm: fsm.epoch, 10) for server in cluster.servers.values()]
+        reads += [server.raft.read(lambda fsm: own(fsm).epoch, 10) for server in cluster.servers.values()]
         cluster.run(0.005)
 
     assert min(read.result() for read in reads) >= lost
@@ -68,14 +83,14 @@ def test_no_read_sees_the_backup_without_the_new_epoch(cluster):
 def test_a_restore_whose_method_raises_changes_nothing(cluster):
     backup, lost = backup_and_lost_epoch(cluster)
     leader = cluster.leader()
-    leader.fsm.is_broken = True
+    own(leader.fsm).is_broken = True
 
-    with pytest.raises(SnapshotFailedError, match=r"a bug.*Nothing was changed"):
+    with pytest.raises(SnapshotFailedError, match=r"^Epochs.history_replaced .*a bug.*Nothing was changed"):
         leader.raft.restore(backup).result(10)
 
     assert common_state(cluster) == (lost, [])
     assert cluster.apply(b"move") == lost + 1
-    leader.fsm.is_broken = False
+    own(leader.fsm).is_broken = False
     leader.raft.restore(BytesIO(backup.getvalue())).result(10)
     assert len(common_state(cluster)[1]) == 1
 
@@ -90,7 +105,7 @@ def test_a_recovery_begins_an_epoch_before_the_first_command(cluster, has_snapsh
 
     first = cluster.apply(b"move")
 
-    [index] = survivor.fsm.replaced_at
+    [index] = own(survivor.fsm).replaced_at
     assert last + 1000 < index < first  # A lost leader may have handed out further epochs.
     for server in cluster.servers.values():
         if server is not survivor:
@@ -103,16 +118,16 @@ def test_a_recovery_begins_an_epoch_before_the_first_command(cluster, has_snapsh
 def test_a_recovery_whose_method_raises_holds_the_commands_and_keeps_trying(cluster):
     last = cluster.apply(b"move")
     survivor = recover(cluster)
-    survivor.fsm.is_broken = True
+    own(survivor.fsm).is_broken = True
     command = cluster.leader().raft.apply(b"move")
-    cluster.run_until(lambda: survivor.fsm.calls == 3)
+    cluster.run_until(lambda: own(survivor.fsm).calls == 3)
 
     assert not command.done()
-    assert survivor.raft.read(Epochs.state, 5).result() == (last, [])
+    assert survivor.raft.read(state, 5).result() == (last, [])
     assert any("a bug" in text for text in survivor.raft.status().problems)
-    survivor.fsm.is_broken = False
+    own(survivor.fsm).is_broken = False
     epoch = command.result(10)
-    [index] = survivor.fsm.replaced_at
+    [index] = own(survivor.fsm).replaced_at
     assert last < index < epoch
 
 
@@ -121,6 +136,7 @@ def test_neither_a_restart_nor_a_snapshot_from_the_leader_replaces_the_history(c
     cluster.crash(lagging)
     last = max(cluster.apply(b"move") for _ in range(3))
     leader.raft.snapshot().result(5)
+    cluster.run(2)  # No request with the deleted entries may still be in flight.
     cluster.restart(lagging)
     assert common_state(cluster) == (last, [])
     cluster.wipe(empty)

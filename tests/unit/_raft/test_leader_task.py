@@ -5,6 +5,7 @@ import selectors
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from io import BytesIO
 
 import pytest
 
@@ -246,3 +247,86 @@ def test_a_failing_task_is_in_the_status_until_it_is_canceled(monkeypatch):
 
     with local_cluster(Recorder, size=1) as (raft,):
         asyncio.run(main(raft))
+
+
+@pytest.fixture
+def restorable():
+    """A member, and a function that restores its backup."""
+    with local_cluster(Recorder, size=1) as (raft,):
+        raft.apply(b"saved").result(WAIT_TIMEOUT)
+        raft.backup(file := BytesIO()).result(WAIT_TIMEOUT)
+        raft.apply(b"later").result(WAIT_TIMEOUT)
+        yield raft, lambda: raft.restore(BytesIO(file.getvalue()))
+
+
+def applied(raft):
+    return raft.read(lambda fsm: [*fsm.applied], WAIT_TIMEOUT).result()
+
+
+async def first_call(raft, work):
+    """Return the result of the first call of the leader's task ``work``, or raise its error."""
+    outcome = asyncio.Future()
+
+    async def once(token):
+        try:
+            outcome.set_result(await work())
+        except BaseException as error:
+            outcome.set_exception(AssertionError("canceled") if not isinstance(error, Exception) else error)
+            raise
+
+    task = asyncio.create_task(raft.run_on_leader(once, interval=3600))
+    try:
+        return await outcome
+    finally:
+        task.cancel()
+
+
+@pytest.mark.parametrize("place", ["the call", "a task", "a thread", "async with"])
+def test_code_that_a_restore_would_cancel_cannot_restore(restorable, place):
+    raft, restore = restorable
+
+    async def directly():
+        await restore()
+
+    async def in_block():
+        async with await anext(raft.leaderships()):
+            await restore()
+
+    work = {
+        "the call": directly,
+        "a task": lambda: asyncio.create_task(directly()),
+        "a thread": lambda: asyncio.to_thread(lambda: restore().result(WAIT_TIMEOUT)),
+    }
+    with pytest.raises(ConfigError, match="would restore again"):
+        asyncio.run(first_call(raft, work[place]) if place in work else in_block())
+    assert applied(raft) == [b"saved", b"later"]
+
+
+@pytest.mark.parametrize("place", ["after the call", "after the block", "the task of another cluster"])
+def test_code_that_a_restore_would_not_cancel_can_restore(restorable, place):
+    raft, restore = restorable
+
+    async def after_the_call():
+        async def restore_later():
+            await has_ended.wait()
+            await restore()
+
+        async def start():
+            return asyncio.create_task(restore_later())
+
+        has_ended = asyncio.Event()
+        task = await first_call(raft, start)
+        has_ended.set()
+        await task
+
+    async def after_the_block():
+        async with await anext(raft.leaderships()):
+            pass
+        await restore()
+
+    if place == "the task of another cluster":
+        with local_cluster(Recorder, size=1) as (other,):
+            asyncio.run(first_call(other, restore))
+    else:
+        asyncio.run(after_the_call() if place == "after the call" else after_the_block())
+    assert applied(raft) == [b"saved"]

@@ -110,7 +110,7 @@ def test_an_outage_of_all_members_ends_no_lease(cluster):
     assert_has_a_new_ttl(cluster)
 
 
-@pytest.mark.parametrize("advance", [None, 1000], ids=["with the same token", "with a gap"])
+@pytest.mark.parametrize("advance", [None, 1000], ids=["without a gap", "with a gap"])
 def test_a_restore_restarts_the_timers(cluster, advance):
     cluster.first.raft.backup(backup := BytesIO()).result(5)
     cluster.run(0.8 * TTL)  # The operator stops the workers for the restore.
