@@ -135,8 +135,10 @@ def test_neither_a_restart_nor_a_snapshot_from_the_leader_replaces_the_history(c
     leader, lagging, empty = roles(cluster)
     cluster.crash(lagging)
     last = max(cluster.apply(b"move") for _ in range(3))
-    leader.raft.snapshot().result(5)
-    cluster.run(2)  # No request with the deleted entries may still be in flight.
+    for server in leader, empty:
+        server.raft.read_index(5).result()
+        server.raft.snapshot().result(5)
+        cluster.restart(server)  # Otherwise it could send the entries from its cache.
     cluster.restart(lagging)
     assert common_state(cluster) == (last, [])
     cluster.wipe(empty)
