@@ -101,7 +101,7 @@ def test_every_member_reports_all_members(servers):
 
 def test_differing_token_file_is_reported_without_revealing_its_contents(servers, monkeypatch, capsys):
     others = AccessList([("ann", "read", hashlib.sha256(b"new").hexdigest())])
-    monkeypatch.setattr(servers[2], "_rights", others)
+    monkeypatch.setattr(servers[2]._reloader, "rights", others)
     (wrong,) = send_http(servers[0], "GET", "/v1/status").json["wrong"]
     assert wrong.startswith("the tokens of n3 differ from those of n1 and n2")
     assert all(others.mark not in send_http(one, "GET", "/v1/status").body.decode() for one in servers)
