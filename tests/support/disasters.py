@@ -54,10 +54,12 @@ class Disaster:
         last_token: The highest token that a leader's task has received.
     """
 
+    shares_thread = True
+
     def __init__(self, seed, folder):
         self.rng = rng = Random(seed)
         self.scheduler = Scheduler(
-            rng.getrandbits(32), StickyPolicy(0.98), may_share_thread=True, keep_events=1
+            rng.getrandbits(32), StickyPolicy(0.98), may_share_thread=self.shares_thread, keep_events=1
         )
         self.scheduler.watchdog_timeout = 120
         self.network = SimNetwork(self.scheduler)
