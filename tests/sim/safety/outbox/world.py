@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from io import BytesIO
 
-from pyraft import Raft, RaftError
+from pyraft import CorruptStoreError, Raft, RaftError
 from pyraft._fsm.capabilities import disk_state
 from pyraft.testing.sim.network import SimTransport
 from pyraft.testing.sim.runtime import SimRuntime
@@ -138,7 +138,8 @@ class OutboxWorld(Disaster):
             check_history(self.receiver.stored, history)
         if self.receiver.is_fenced:
             check_eras(self.receiver.stored, self._eras)
-        assert [machine.raft.failure for machine in self.members] == [None] * len(self.members)
+        failures = [machine.raft.failure for machine in self.members if machine.raft.failure]
+        assert not failures, failures
 
     def _pause(self):
         self.scheduler.sleep(self.rng.uniform(0.1, 2))
@@ -212,7 +213,7 @@ class OutboxWorld(Disaster):
         self._is_link_down = False
 
     def interrupt_restore(self):
-        """Crash the leader in the middle of a restore, and then repeat that restore."""
+        """Crash the leader in the middle of a restore, and go on as the runbook says."""
         backup, leader = self.rng.choice(self._backups), self.leader()
 
         def restore_twice():
@@ -220,6 +221,12 @@ class OutboxWorld(Disaster):
             self.crash(leader)
             self._pause()
             self.start(leader)
+            self.scheduler.sleep(10)
+            if isinstance(leader.raft.failure, CorruptStoreError):  # Only this member has the backup.
+                self.crash(leader)
+                self.members = [each for each in self.members if each is not leader]
+                self._on_leader(Raft.remove_server, lambda: [leader.id])
+                self.add_voter()
             self._on_leader(Raft.restore, lambda: [BytesIO(backup)])
 
         self._replace_history(restore_twice)
