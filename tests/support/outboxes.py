@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
+from types import FunctionType
 
-from pyraft import Log, Raft, command, command_context, dispatch
-from pyraft.store import Sessions, SqliteFSM, encode_call, query
+from pyraft import Log, command, dispatch
+from pyraft.store import Sessions, encode_call
 from tests.support.doc_pages import FRAGMENTS
 
 IN_SERVICE, IN_SQLITE = (
@@ -43,15 +43,13 @@ def outbox(kind, edits=()):
     for old, new in edits:
         assert code.count(old) == 1, old
         code = code.replace(old, new)
-    page = {"__name__": __name__, "dispatch": dispatch}
-    used = Event, Log, Raft, SqliteFSM, command, command_context, encode_call, islice, query
-    exec(code, page := page | {each.__name__: each for each in used})
+    exec(code, page := {"__name__": __name__, "Event": Event})
 
     def deliver(send):
         async def send_names(batch, token):
             await send([(id, event.name if kind == "Service" else event) for id, event in batch], token)
 
-        return type(page["deliver"])(page["deliver"].__code__, page | {"send": send_names})
+        return FunctionType(page["deliver"].__code__, page | {"send": send_names})
 
     return Outbox(*(_in_service if kind == "Service" else _in_sqlite)(page["Box"]), deliver)
 

@@ -14,8 +14,10 @@ from tests.support.web_page import FILES
 
 # Fragments use names from the surrounding text, and may import packages that are not installed.
 PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'
-# `make types` checks these two, whose modules have the same names as those of other examples.
-CHECKED = {*PROJECT.glob("examples/workers/**/*.py"), *PROJECT.glob("examples/shards/*.py")}
+# `make types` checks these, whose modules have the same names as those of other examples.
+CHECKED = {
+    path for name in ("workers", "shards", "ledger") for path in PROJECT.glob(f"examples/{name}/**/*.py")
+}
 EXAMPLES = sorted({*PROJECT.glob("examples/**/*.py")} - CHECKED)
 
 

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from textwrap import indent
 
 import httpx2
 import pytest
@@ -18,9 +19,10 @@ SHARDS = PROJECT / "examples" / "shards"
 
 
 def test_the_page_shows_the_example():
-    routes, fleet = (code for code in blocks("../how-to/handle-leadership", "python") if "Fleet" in code)
-    assert routes in (SHARDS / "routes.py").read_text()
-    assert fleet in (SHARDS / "fleet.py").read_text()
+    page = blocks("../how-to/handle-leadership", "python")
+    routes, fleet = (code for code in page if "Fleet" in code or "history_replaced" in code)
+    assert indent(routes, "    ") in (SHARDS / "routes.py").read_text()
+    assert indent(fleet, "    ") in (SHARDS / "fleet.py").read_text()
 
 
 @pytest.mark.promise

@@ -3,10 +3,13 @@
 To run other seeds, set ``OUTBOX_SEEDS`` to a range, such as ``1000:1200``.
 """
 
+import asyncio
 import os
+from contextlib import suppress
 
 import pytest
 
+from pyraft import RaftError
 from pyraft.testing import SimulationError
 from tests.support.outboxes import KINDS, outbox
 
@@ -29,8 +32,8 @@ FAILOVERS = [
 REPLACEMENTS = [*[World.restore] * 3, World.interrupt_restore, World.recover_quorum, World.lose_cluster]
 
 
-def play(folder, seed, recipe, receiver, steps=(*FAILOVERS, *REPLACEMENTS), length=12):
-    world = World(seed, folder, recipe, receiver)
+def play(folder, seed, recipe, receiver, steps=(*FAILOVERS, *REPLACEMENTS), length=12, kind=World):
+    world = kind(seed, folder, recipe, receiver)
     try:
         world.run(lambda _: world.play(steps, length))
     except SimulationError as error:
@@ -52,6 +55,24 @@ def test_receiver_has_each_event_once_and_in_order(tmp_path, kind, seed):
     counts = {"stored": len(receiver.stored), "repeats": receiver.repeats, "rejections": receiver.rejections}
     print("counts:", counts | world.counts)
     assert receiver.stored
+
+
+class WithoutTokens(World):
+    """Every member runs the loop all the time, as the workers of a web site would."""
+
+    async def repeat(self, raft, deliver):
+        while True:
+            with suppress(RaftError, OSError):
+                await deliver(0)
+            await asyncio.sleep(0.5)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", SEEDS[:5])
+def test_several_loops_without_tokens_keep_the_order(tmp_path, seed):
+    recipe = outbox("SqliteFSM", [("token=token", "5, forward=True")])
+
+    play(tmp_path, seed, recipe, Receiver(is_fenced=False), kind=WithoutTokens)
 
 
 # -- The checker --

@@ -63,8 +63,11 @@ class OutboxWorld(Disaster):
     def _run_task(self, machine):
         loop = SimLoop(SimRuntime(self.scheduler, machine.process, machine.clock))
         deliver = partial(self.outbox.deliver(self._send), machine.raft)
-        loop.call_soon(lambda: loop.create_task(machine.raft.run_on_leader(deliver, interval=0.2)))
+        loop.call_soon(lambda: loop.create_task(self.repeat(machine.raft, deliver)))
         loop.run_until_killed()
+
+    async def repeat(self, raft, deliver):
+        await raft.run_on_leader(deliver, interval=0.2)
 
     def crash(self, *machines):
         for machine in [each for each in machines if each.process is not None]:
