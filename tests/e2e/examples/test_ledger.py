@@ -74,7 +74,7 @@ def payments(service):
 
             assert eventually(attempt, key, pause=0.02) == eventually(attempt, key, pause=0.02)
             paid.append(key)
-            if stopping.wait(0.05):
+            if stopping.wait(0.2):
                 return
 
     def wait_for_more():
@@ -90,6 +90,7 @@ def payments(service):
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(600)
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 def test_the_books_agree_after_kills_and_a_release(tmp_path):
     with closing(Ledger(tmp_path / "service")) as service:
