@@ -59,6 +59,7 @@ class DiskFsm:
         self._restore_failure: Exception | None = None
         self._inode = 0  # Of the directory, to detect that it was deleted or replaced.
         self._failure: FSMFailedError | None = None
+        self._position = b""  # The record of the latest commit.
 
     def watch_installs(self, on_installed: Callable[[SnapshotMeta], None]) -> None:
         self.on_installed = on_installed
@@ -95,12 +96,17 @@ class DiskFsm:
                 f"the state in {self.directory} was written by a newer release of pyraft. Nothing was changed. "
                 "Use that release"
             )
+        self._position = record
         return decode_position(record)
 
     def commit(self, index: int, term: int, lineage: bytes) -> None:
         """Commit the pending changes as the state after the entry at ``index``."""
-        position = _POSITION.pack(_VERSION, index, term) + lineage
-        self._call("commit", self._state.commit, {POSITION_KEY: position})
+        self._position = _POSITION.pack(_VERSION, index, term) + lineage
+        self.commit_again()
+
+    def commit_again(self) -> None:
+        """Commit at the position of the latest commit, after a change that no entry has made."""
+        self._call("commit", self._state.commit, {POSITION_KEY: self._position})
         self._is_staged = False
 
     @contextmanager

@@ -20,6 +20,18 @@ class ReceivedSnapshots:
         self._store = store
         self._undecided: dict[str, BinaryIO] = {}
         self._installed: dict[str, BinaryIO] = {}
+        self.transfers = 0  # Rises whenever a transfer begins, which a purge must notice.
+        self.in_progress: set[object] = set()
+
+    @contextmanager
+    def transfer(self) -> Iterator[None]:
+        """Count a transfer that writes to the store. Runs on a transport thread."""
+        self.in_progress.add(token := object())
+        self.transfers += 1
+        try:
+            yield
+        finally:
+            self.in_progress.remove(token)
 
     @contextmanager
     def hold(self, meta: SnapshotMeta) -> Iterator[None]:

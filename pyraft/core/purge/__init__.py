@@ -1,0 +1,1 @@
+"""The purge, which removes deleted data from the files of every member."""
