@@ -1,4 +1,4 @@
-"""A member with an ``SqliteFSM``, which on_disk.py controls through the protocol in control.py."""
+"""A member with an ``SqliteFSM``, which on_disk.py and purge.py control through the protocol in control.py."""
 
 import json
 import random
@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, BinaryIO
 
 from pyraft import Config, FSMSnapshot, Log, Raft, RaftError, RaftState
+from pyraft.raft import RaftInternals
 from pyraft.store import SqliteFSM
 from pyraft.transport import TcpTransport
 
@@ -19,6 +20,7 @@ MB = 1_000_000
 _ROW_BYTES = 2000
 ROWS_PER_MB = MB // 2048  # Two rows fill a page of 4 KiB.
 _WRITES_PER_SECOND = 200
+_PADDING = bytes(200)
 _COMPACTING = {"snapshot_interval": 0.1, "snapshot_threshold": 64}
 
 
@@ -50,6 +52,13 @@ class Rows(SqliteFSM):
         self.times["restored"] = time.monotonic()
 
 
+class PaddedRows(Rows):
+    """The same table, with a command that does nothing, so that filling the log is quick."""
+
+    def apply(self, log: Log) -> Any:
+        return None if log.data == _PADDING else super().apply(log)
+
+
 def _update(row: int) -> bytes:
     """Return a command that replaces one row, padded to the size that it would have with the row in it."""
     return (b"%d 1" % row).ljust(_ROW_BYTES)
@@ -58,8 +67,10 @@ def _update(row: int) -> bytes:
 class RequestHandler:
     """The requests that the driver can send."""
 
-    def __init__(self, path: str, id: str, members: dict[str, str], timeout: float) -> None:
-        self._fsm = Rows()
+    def __init__(
+        self, path: str, id: str, members: dict[str, str], timeout: float, pads: bool = False
+    ) -> None:
+        self._fsm = PaddedRows() if pads else Rows()
         # The short log makes sure that a wiped member needs a snapshot. The long timeouts keep a busy disk from
         # changing the leader while the table is filled.
         config = Config(
@@ -84,6 +95,7 @@ class RequestHandler:
             raise failure
         return {
             "leads": raft.state is RaftState.LEADER,
+            "term": raft.term,
             "applied": raft.applied_index,
             "first": raft.status().first_index,
             "cpu": time.process_time(),
@@ -109,15 +121,26 @@ class RequestHandler:
         for future in [self._raft.apply(_update(n % rows)) for n in range(entries)]:
             future.result()
 
-    def start_writing(self, rows: int) -> None:
+    def keep_log(self) -> None:
+        settings = {"trailing_logs": 1 << 40, "trailing_bytes": 1 << 40}
+        self._raft.reload_config(replace(self._raft.reloadable_config(), **settings))
+
+    def pad_log(self, entries: int) -> None:
+        for future in [self._raft.apply(_PADDING) for _ in range(entries)]:
+            future.result()
+
+    def purge(self, seconds: float) -> dict[str, str]:
+        return RaftInternals(self._raft).purge(seconds).result().failed
+
+    def start_writing(self, rows: int, rate: float = _WRITES_PER_SECOND, forward: bool = False) -> None:
         def write() -> None:
             rng = random.Random(self._raft.last_index)
             try:
                 while not self._stop_writing.is_set():
                     start = time.perf_counter()
-                    self._raft.apply(_update(rng.randrange(rows))).result()
+                    self._raft.apply(_update(rng.randrange(rows)), forward=forward).result()
                     self._latencies.append(time.perf_counter() - start)
-                    self._stop_writing.wait(1 / _WRITES_PER_SECOND - self._latencies[-1])
+                    self._stop_writing.wait(1 / rate - self._latencies[-1])
             except Exception as error:
                 self._error = error
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from tests.e2e.power_loss import recorder
 from tests.support.project import PROJECT
 
-SUBJECTS = ("sqlite", "store", "plain", "example-log", "join")
+SUBJECTS = ("sqlite", "store", "plain", "example-log", "join", "purge-sqlite", "purge-plain")
 
 _LAZY_IMPORTS = (
     "pyraft._raft.open",

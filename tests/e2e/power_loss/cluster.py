@@ -91,6 +91,12 @@ class Cluster:
                 self._note("acknowledged", positions)
                 return
 
+    def purge(self, id: str) -> None:
+        """Repeat a purge until it succeeds."""
+        for _ in self._attempts(f"{id} completed no purge"):
+            if self.ask(id, "purge"):
+                return
+
     def check_state(self, id: str) -> None:
         """Check a member's state. Whatever it shows must survive too, and the other members must agree."""
         for _ in self._attempts(f"{id} served no read"):
