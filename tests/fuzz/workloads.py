@@ -24,6 +24,7 @@ from .aimed.turnover import Turnover
 from .aimed.wrong_address import WrongAddress
 from .divergence.cluster import DivergenceCluster
 from .leases.cluster import WorkerCluster
+from .purges import Purges
 from .releases.careless import CarelessCluster
 from .releases.cluster import ReleaseCluster
 from .releases.faults import RELEASE_FAULTS, OlderBackups
@@ -121,7 +122,7 @@ class Releases(Core):
     _own_fsm = "its own application"
 
     def supports(self, fault: str) -> bool:
-        return KIND_OF[fault] in RELEASE_FAULTS
+        return KIND_OF[fault] in (*RELEASE_FAULTS, Purges)
 
     def check(self, scenario: Scenario) -> None:
         super().check(scenario)
@@ -166,4 +167,4 @@ WORKLOADS = {
 }
 
 public.WORKLOADS.update(WORKLOADS)
-KIND_OF.update({kind.name: kind for kind in (*_AIMED_FAULTS, *SERVICE_FAULTS, *RELEASE_FAULTS)})
+KIND_OF.update({kind.name: kind for kind in (Purges, *_AIMED_FAULTS, *SERVICE_FAULTS, *RELEASE_FAULTS)})

@@ -81,7 +81,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
 
     assert done.returncode == 0
     assert re.findall(r"^(\S+) +\d+ s  ", done.stdout, re.MULTILINE) == stages
-    assert len(whole) == len(stages)
+    assert len(whole) == len([*stages, "test-sqlite"])
     assert [stage for stage in stages if run(project, stage).returncode] == []
     assert sorted(targets()) == sorted(whole)
     assert run(project, nightly).stdout.endswith("\n1 passed in 0.1s\n")
@@ -97,6 +97,7 @@ def test_a_whole_run_times_each_stage_and_does_the_work_of_the_single_stages(pro
         ("make test *", "quick"),
         ("python * pyuwsgi", "slow"),
         ("make test-slow *", "slow"),
+        ("make test-sqlite *test_purging.py", "slow"),
         ("make power-loss *", "power-loss"),
         ("make integrations *", "adapters"),
     ],

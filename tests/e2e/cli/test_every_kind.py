@@ -22,6 +22,7 @@ from pyraft.logstore import LMDBStore
 from pyraft.raft import RaftInternals
 from pyraft.recovery import recover_members
 from pyraft.snapshots import FileSnapshotStore
+from pyraft.store import SqliteFSM
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, elect, eventually
 from tests.support.offline_commands import directory_state, pyraft
@@ -281,6 +282,16 @@ def test_backup_and_restore(cell):
             member.raft.migrate(WAIT_TIMEOUT).result()
         cell.pyraft("restore", cell.directory, backup, "--yes")
         assert member.state() == cell.past.state
+    cell.assert_starts()
+
+
+def test_purge(cell):
+    has_own_files = cell.is_on_disk and not issubclass(cell.application.kind.classes[0], SqliteFSM)
+    with cell.started() as member, member.serving_operators():
+        cell.pyraft("purge", cell.directory, "--yes", code=int(has_own_files))
+        assert member.state() == cell.past.state
+    assert "dog" not in cell.inspect("log", "--full").out
+    cell.inspect("check", *cell.application.fsm_option())
     cell.assert_starts()
 
 

@@ -19,6 +19,7 @@ from pyraft.testing.sim.violation import Violation
 from pyraft.testing.sim_kv import kv_inside
 
 from ..liveness.lasting import LINK_DELAY, SLOW_SECONDS
+from ..purges import purge
 from .base import AimedFault
 
 _DEADLINE = 60.0  # virtual seconds for one action
@@ -37,6 +38,7 @@ class Action(StrEnum):
     RECOVER = "recover"
     VERIFY = "verify"
     BACK_UP = "back up"
+    PURGE = "purge"
 
 
 class Slowness(StrEnum):
@@ -110,6 +112,17 @@ class Maintenance(AimedFault):
                 self._call(ApiCallKind.VERIFY_STATE, lambda raft: raft.verify_state(_DEADLINE))
             case Action.BACK_UP:
                 self._call(ApiCallKind.SNAPSHOT, lambda raft: raft.backup(BytesIO()))
+            case Action.PURGE:
+                self._purge(follower)
+
+    def _purge(self, asked: SimServer) -> None:
+        cluster, results = self._cluster, []
+        cluster.scheduler.spawn(
+            f"operator-{asked.id}", lambda: results.append(purge(cluster, asked, _DEADLINE)), asked.group
+        )
+        self._wait(lambda: bool(results))
+        if results[0] is None or results[0].failed:
+            raise Violation("I14", f"{self._situation}: it ended with {results[0]}")
 
     def _add(self, server: SimServer) -> None:
         self._call(ApiCallKind.CHANGE, lambda raft: raft.add_voter(server.id, server.address))

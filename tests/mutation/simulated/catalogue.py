@@ -25,6 +25,7 @@ from . import (
     on_disk,
     overtaken_snapshots,
     proposals,
+    purges,
     reads,
     releases,
     replication,
@@ -69,4 +70,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *leaders_task.MUTANTS,
     *wrong_state.MUTANTS,
     *worker_leases.MUTANTS,
+    *purges.MUTANTS,
 )
