@@ -34,8 +34,8 @@ MUTANTS = (
     Mutant(
         name="purge-overlooks-a-new-member",
         file="core/purge/coordinator.py",
-        before='            elif response["members"] != ids or response["configuration"] != before[id]["configuration"]:',
-        after="            elif False:",
+        before='result.failed[id] = "the membership has changed during the purge"',
+        after="pass",
         source="a member that joins during a purge may receive the old log",
     ),
     Mutant(

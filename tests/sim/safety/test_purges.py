@@ -129,9 +129,9 @@ def test_a_known_divergence_is_enough_to_refuse(filled):
     assert_refused(cluster, leader, wrong.id, "")
 
 
-def test_a_member_whose_state_cannot_be_compared_is_named(filled):
+def test_a_member_whose_state_cannot_be_compared_is_named(filled, monkeypatch):
     leader, unknown, _ = roles(cluster := filled())
-    unknown.fsm.digest = lambda: 1 / 0
+    monkeypatch.setattr(KvFsm, "digest", lambda fsm: None if fsm is unknown.fsm else b"equal")
 
     assert_refused(cluster, leader, unknown.id, "its state was not compared, because its digest() failed")
 
