@@ -1,4 +1,4 @@
-"""A member with an ``SqliteFSM``, which on_disk.py and purge.py control through the protocol in control.py."""
+"""A member with an ``SqliteFSM``, which on_disk.py and purge.py control through control.py."""
 
 import json
 import random

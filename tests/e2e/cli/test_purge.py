@@ -95,7 +95,7 @@ ERASING = {
     "sqlite": (Rows, encode_call(Rows.erase)),
     "store": (Store, commands.write(deletes=MARKED)),
 }
-"""For a kind, a subclass and its command that deletes the marked words. Any other kind loses them in a restore."""
+"""A subclass of each kind, and its command that deletes the marked words. Other kinds use a restore."""
 
 MERGED = {("plain", "raft"), ("dispatch", "raft"), ("on disk", "raft"), ("replicated", "server")}
 MERGED |= {("store", "server"), ("sqlite", "server with store")}

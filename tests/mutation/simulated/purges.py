@@ -85,8 +85,8 @@ MUTANTS = (
     Mutant(
         name="purge-keeps-a-recent-snapshot-of-a-state-on-disk",
         file="core/purge/member.py",
-        before="        self._remove_snapshots([meta for meta in listed if meta.index <= checkpoint.index])\n",
-        after="",
+        before="if meta.index <= checkpoint.index]",
+        after="if False]",
         source="a snapshot of a database has the unused parts of its pages",
         workload="on-disk",
     ),

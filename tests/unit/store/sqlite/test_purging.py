@@ -1,4 +1,4 @@
-"""The copy that a purge makes of a database has no deleted data, and no command can tell it from the original.
+"""A purge's copy of a database has no deleted data, and no command can tell it from the original.
 
 The copy depends on the release of SQLite, so every merge also runs this file with the system's library.
 """
