@@ -167,4 +167,5 @@ WORKLOADS = {
 }
 
 public.WORKLOADS.update(WORKLOADS)
-KIND_OF.update({kind.name: kind for kind in (Purges, *_AIMED_FAULTS, *SERVICE_FAULTS, *RELEASE_FAULTS)})
+KIND_OF.update({kind.name: kind for kind in (*_AIMED_FAULTS, *SERVICE_FAULTS, *RELEASE_FAULTS)})
+KIND_OF[Purges.name] = Purges
