@@ -26,7 +26,7 @@ def test_help_has_each_command_once_in_a_group_and_fits_the_terminal(monkeypatch
     assert max(map(len, text.splitlines())) <= columns
 
 
-@pytest.mark.parametrize("command", ["status", "verify", "migrate"])
+@pytest.mark.parametrize("command", ["status", "verify", "migrate", "purge"])
 def test_exit_codes_of_a_command_are_only_in_its_own_help(command):
     parser = make_parser()
     assert "exit with" not in " ".join(parser.format_help().split())

@@ -36,6 +36,7 @@ def server(tmp_path_factory):
         ("DELETE", "dead-letters?name=q", "write"),
         ("GET", "locks", "read"),
         ("POST", "migrate", "admin"),
+        ("POST", "purge", "admin"),
         ("POST", "members", "admin"),
         ("POST", "members?dry_run=true", "admin"),
     ],
