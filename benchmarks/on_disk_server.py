@@ -79,6 +79,8 @@ class RequestHandler:
             election_timeout=timeout,
             leader_lease_timeout=timeout,
         )
+        if pads:  # Only a purge deletes any of that log.
+            config = replace(config, trailing_logs=1 << 40, trailing_bytes=1 << 40)
         transport = TcpTransport(members[id])  # This is the transport that Server uses.
         self._raft = Raft.open(
             path, id=id, transport=transport, fsm=self._fsm, bootstrap=members, config=config
@@ -120,10 +122,6 @@ class RequestHandler:
     def grow_log(self, entries: int, rows: int) -> None:
         for future in [self._raft.apply(_update(n % rows)) for n in range(entries)]:
             future.result()
-
-    def keep_log(self) -> None:
-        settings = {"trailing_logs": 1 << 40, "trailing_bytes": 1 << 40}
-        self._raft.reload_config(replace(self._raft.reloadable_config(), **settings))
 
     def pad_log(self, entries: int) -> None:
         for future in [self._raft.apply(_PADDING) for _ in range(entries)]:

@@ -40,8 +40,6 @@ def run(home: Path, addresses: list[str], megabytes: int, election_timeout: floa
 
 def _fill(driver: Driver, megabytes: int) -> None:
     leader = driver.leader()
-    for id in driver.members:
-        driver.call(id, "keep_log")
     driver.call(leader, "fill", first_mb=0, last_mb=megabytes)
     for _ in range(megabytes):
         driver.call(leader, "pad_log", entries=_ENTRIES_PER_MB)

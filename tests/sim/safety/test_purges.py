@@ -6,6 +6,7 @@ import pytest
 
 from pyraft import Config
 from pyraft.raft import RaftInternals
+from pyraft.store import SqliteFSM
 from pyraft.testing.sim.disk import CRASH_POINTS
 from pyraft.testing.sim_kv import KvFsm, OnDiskKvFsm
 from tests.fuzz.purges import purge
@@ -67,6 +68,36 @@ def test_a_purge_leaves_no_old_entry_or_snapshot_and_two_new_snapshots(filled, f
         assert not server.raft._state.log.is_in_memory(result.index)
     assert get(cluster, "x") == "public"
     check_outcome(cluster)
+
+
+class Numbers(SqliteFSM):
+    schema = "CREATE TABLE numbers (number)"
+
+    def execute(self, log):
+        return self.db.execute("INSERT INTO numbers VALUES (?)", [log.data]).lastrowid
+
+    @staticmethod
+    def draw_command(rng):
+        return b"%d" % rng.randrange(100)
+
+
+@pytest.mark.parametrize("cut_after", [None, 0.02, 0.1], ids=["no cut", "early cut", "late cut"])
+def test_databases_are_replaced_while_commands_run(start, cut_after):
+    cluster = start(3, 1, fsm=Numbers)
+    leader, follower, _ = roles(cluster)
+    cluster.client(rate=100)
+    if cut_after is not None:
+        begin(follower, 5.0)
+        cluster.run(cut_after)
+        cluster.crash(leader, power_loss=True)
+        cluster.restart(leader)
+        cluster.run(0.2)
+
+    assert not purge(cluster, follower, 60.0).failed
+
+    assert not [*follower.disk.state.path.glob("state-1.*")]
+    cluster.stop_clients()
+    assert cluster.leader().raft.verify_state(5).result().outcome == "equal"
 
 
 def test_an_idle_member_writes_both_snapshots_anew(filled):
