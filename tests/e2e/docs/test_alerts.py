@@ -33,11 +33,11 @@ HEALTHY = cluster("test", "1x400", "0x400", up="1x400")
 
 @pytest.fixture
 def check_pages(tmp_path):
-    def check(series, pages, interval="1m"):
-        """Assert that, at each time in ``pages``, exactly the given ``(alert, job)`` pairs are paging."""
+    def check(series, pages, interval="1m", severity="page"):
+        """Assert that, at each time in ``pages``, exactly the given ``(alert, job)`` pairs are firing."""
         queries = [
             {
-                "expr": 'count by (alertname, job) (ALERTS{alertstate="firing",severity="page"})',
+                "expr": f'count by (alertname, job) (ALERTS{{alertstate="firing",severity="{severity}"}})',
                 "eval_time": time,
                 "exp_samples": [
                     {"labels": f'{{alertname="{name}"' + (f',job="{job}"}}' if job else "}"), "value": 1}
@@ -117,3 +117,29 @@ def test_stall_pages_at_once(check_pages):
     stall = {"series": 'pyraft_is_stalled{job="test",server="n1"}', "values": "0x4 1x4 0x9"}
 
     check_pages([*HEALTHY, stall], {"4m": [], "5m": [("PyraftIsStalled", "test")], "11m": []})
+
+
+def backup_times(job, server, backups, restarts=()):
+    """Return 120 hourly samples of a member's metric, given the hours of its backups and of its restarts."""
+    values, value = [], 0
+    for hour in range(120):
+        value = hour * 3600 if hour in backups else 0 if hour in restarts else value
+        values.append(str(value))
+    labels = f'job="{job}",server="{server}"'
+    return {"series": f"pyraft_backup_timestamp_seconds{{{labels}}}", "values": " ".join(values)}
+
+
+def test_only_an_overdue_backup_raises_a_ticket_whatever_restarts(check_pages):
+    series = [
+        backup_times("never", "n1", []),
+        backup_times("daily", "n1", [1, 49, 97], restarts=[3, 51]),
+        backup_times("daily", "n2", [25, 73], restarts=[27]),
+        backup_times("stopped", "n1", [1, 2], restarts=[5]),
+        backup_times("stopped", "n2", []),
+        backup_times("resumed", "n1", [1]),
+        backup_times("resumed", "n2", [60, 84, 108]),
+    ]
+    stopped, resumed = (("PyraftHasNoRecentBackup", job) for job in ("stopped", "resumed"))
+    tickets = {"27h": [], "28h": [resumed], "48h": [stopped, resumed], "72h": [stopped], "119h": [stopped]}
+
+    check_pages(series, tickets, interval="1h", severity="ticket")

@@ -1,0 +1,87 @@
+"""The check of the pages that precedes the writing of a ``SqliteFSM``'s snapshot."""
+
+import io
+import os
+from contextlib import closing
+
+import pytest
+
+from pyraft import Log, LogType, RaftShutdownError, StorageError
+from pyraft.core.apply.persist import persist
+from pyraft.store import SqliteFSM
+from pyraft.store.sqlite import database
+
+
+class Names(SqliteFSM):
+    """Its schema needs the application's collation and function."""
+
+    schema = """
+        CREATE TABLE t (name TEXT COLLATE backward PRIMARY KEY, n CHECK (twice(n) > n)) WITHOUT ROWID;
+        CREATE INDEX doubled ON t (twice(n));
+        CREATE VIRTUAL TABLE words USING fts5(text);
+    """
+
+    def configure(self, db):
+        db.create_collation("backward", lambda a, b: (a < b) - (a > b))
+        db.create_function("twice", 1, lambda n: 2 * n, deterministic=True)
+
+    def execute(self, log):
+        self.db.executemany("INSERT INTO t VALUES (?, ?)", [(f"name {n}", n) for n in range(1, 2000)])
+        self.db.execute("INSERT INTO words VALUES ('some text')")
+
+
+@pytest.fixture
+def fsm(tmp_path):
+    with closing(Names()) as fsm:
+        fsm.open(str(tmp_path))
+        fsm.apply(Log(1, 1, LogType.COMMAND, b""))
+        fsm.commit({})
+        yield fsm
+
+
+def write(fsm, before_write=lambda size: None):
+    snapshot, sink = fsm.snapshot(), io.BytesIO()
+    try:
+        persist(snapshot, sink, before_write)
+    finally:
+        snapshot.release()
+    return io.BytesIO(sink.getvalue())
+
+
+def test_an_intact_database_passes_without_the_code_of_its_class(fsm, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(fsm, "configure", None)
+        copy = write(fsm)
+
+    fsm.restore(copy)
+
+
+@pytest.mark.parametrize("name", ["t", "doubled", "words_data"])
+def test_a_corrupt_page_fails_the_snapshot_and_names_the_file(fsm, tmp_path, name):
+    query = "SELECT rootpage, page_size FROM sqlite_master, pragma_page_size WHERE name = ?"
+    [(page, size)] = fsm.reader().execute(query, (name,))
+    fsm.close()
+    [path] = tmp_path.glob("*.sqlite")
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes(size), (page - 1) * size)
+    fsm.open(str(tmp_path))
+
+    with pytest.raises(StorageError, match=f"{path} is corrupt"):
+        write(fsm)
+
+
+def test_a_long_check_shows_progress_and_ends_at_a_shutdown(fsm, monkeypatch):
+    monkeypatch.setattr(database, "_PROGRESS_STEPS", 100)
+    sizes = []
+    write(fsm, sizes.append)
+    assert sizes[:20] == [0] * 20
+
+    def shut_down_soon(size):
+        sizes.append(size)
+        if len(sizes) == 10:
+            raise RaftShutdownError("stopping")
+
+    sizes.clear()
+    with pytest.raises(RaftShutdownError):
+        write(fsm, shut_down_soon)
+    assert set(sizes) == {0} and len(sizes) < 20
