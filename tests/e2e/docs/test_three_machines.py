@@ -164,7 +164,7 @@ def follow_the_service(home):
     post("a1/hold?owner=ann", "k1")
     sold = post("a1/buy?owner=ann", "k2")
     eventually(lambda: run("n1", STATUS), "the cluster is healthy", pause=0.2)
-    assert "3 of 3" in run("n1", f"export PYRAFT_SERVERS=data/n1\n{BACK_UP}")
+    assert "3 of 3" in run("n1", BACK_UP)
 
     machines.stop("n3")
     shutil.rmtree(machines.home / "n3/data")

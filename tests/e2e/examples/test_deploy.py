@@ -9,7 +9,8 @@ import shutil
 import ssl
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
@@ -21,8 +22,10 @@ from pyraft._program import run as steps
 from pyraft.cli.main import make_parser
 from pyraft.cli.serve import parse_members
 from pyraft.server import Server
+from pyraft.snapshots.backup_file import check_backup
 from pyraft.transport import Tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
 from tests.support.tokens import SECRET, write_secret
@@ -37,6 +40,8 @@ MANIFESTS = {
 SET = MANIFESTS["StatefulSet", "pyraft"]["spec"]
 POD = SET["template"]["spec"]
 CONTAINER = POD["containers"][0]
+BACKUP_CLAIM, BACKUP_JOB = yaml.safe_load_all((DEPLOY / "backups.yaml").read_text())
+BACKUP_POD = BACKUP_JOB["spec"]["template"]["spec"]
 PROGRAM = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m pyraft "$@"\n'
 
 
@@ -81,11 +86,12 @@ def environment(**extra):
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
-def test_unit_passes_systemd_verification(program, tmp_path):
-    unit = tmp_path / "pyraft.service"
-    unit.write_text(UNIT.replace("/opt/pyraft/bin/pyraft", str(program)))
+def test_units_pass_systemd_verification(program, tmp_path):
+    units = [tmp_path / name for name in ("pyraft.service", "pyraft-backup.service", "pyraft-backup.timer")]
+    for unit in units:
+        unit.write_text((DEPLOY / unit.name).read_text().replace("/opt/pyraft/bin/pyraft", str(program)))
 
-    done = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True)
+    done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True)
 
     warnings = [
         line for line in done.stderr.splitlines() if "pyraft" in line
@@ -137,6 +143,19 @@ def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
             assert member.wait(WAIT_TIMEOUT) == 0
         finally:
             member.kill()
+
+
+def test_backup_unit_fills_its_state_directory(program, tmp_path):
+    unit = parse_settings(re.sub(r"(?m)^\[.*", "", (DEPLOY / "pyraft-backup.service").read_text()))
+    (folder := tmp_path / "backups").mkdir()
+    replacements = {"/opt/pyraft/bin/pyraft": program, f"/var/lib/{unit['StateDirectory']}": folder}
+    command = [replacements.get(word, word) for word in unit["ExecStart"].split()]
+
+    with running(tmp_path, 1) as (server,):
+        subprocess.run(command, env=environment(PYRAFT_SERVERS=server.clients), check=True)
+
+    [file] = folder.iterdir()
+    check_backup(file)
 
 
 def test_no_example_lets_empty_members_found_a_cluster():
@@ -243,6 +262,71 @@ def test_pods_meet_the_restricted_security_level():
     assert all(set(volume) == {"name", "secret"} for volume in POD["volumes"])
 
 
+def test_backup_pod_is_restricted_and_apart_from_the_members():
+    [container] = BACKUP_POD["containers"]
+    claim, authority = BACKUP_POD["volumes"]
+    labels = BACKUP_JOB["spec"]["template"]["metadata"]["labels"]
+
+    assert BACKUP_POD["securityContext"] == POD["securityContext"]
+    assert (container["securityContext"], container["image"]) == (
+        CONTAINER["securityContext"],
+        CONTAINER["image"],
+    )
+    assert BACKUP_JOB["spec"]["selector"]["matchLabels"] == labels == BACKUP_CLAIM["metadata"]["labels"]
+    assert labels["app"] != SET["template"]["metadata"]["labels"]["app"]
+    assert claim["persistentVolumeClaim"]["claimName"] == BACKUP_CLAIM["metadata"]["name"]
+    assert [item["key"] for item in authority["secret"]["items"]] == ["ca.pem"]  # not the members' secret
+    assert [mount["name"] for mount in container["volumeMounts"]] == [claim["name"], authority["name"]]
+
+
+def test_backup_pod_saves_a_file_that_founds_a_new_cluster(program, tokens, tmp_path):
+    [container] = BACKUP_POD["containers"]
+    mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+    variables = {item["name"]: item.get("value") for item in container["env"]}
+    assert variables == {
+        "PYRAFT_SERVERS": "pyraft-clients:7100",
+        "PYRAFT_CA": f"{mounts['ca']}/ca.pem",
+        "PYRAFT_TOKEN": None,
+    }
+    (folder := tmp_path / "backups").mkdir()
+    (authority := tmp_path / "ca.pem").write_bytes(Tls.from_secret(SECRET).ca)
+    command = [program, *(folder if word == mounts["backups"] else word for word in container["args"])]
+    members, clients = free_ports(2)
+    variables = {
+        "PYRAFT_SERVERS": f"127.0.0.1:{clients}",
+        "PYRAFT_CA": str(authority),
+        "PYRAFT_TOKEN": "secret",
+    }
+
+    @contextmanager
+    def process(*command):
+        with subprocess.Popen(command, env=environment(**variables), stderr=subprocess.DEVNULL) as started:
+            try:
+                yield
+                started.terminate()
+                assert started.wait(WAIT_TIMEOUT) == 0
+            finally:
+                started.kill()
+
+    def member(name, *options):
+        options += "--id", "n1", "--members", f"n1=127.0.0.1:{members}", "--clients", f"127.0.0.1:{clients}"
+        credentials = "--tokens", tokens, "--secret-file", tokens.with_name("secret")
+        return process(program, "serve", tmp_path / name, *options, *credentials)
+
+    request = partial(send, "127.0.0.1", clients)
+    with member("lost"):
+        eventually(lambda: request("PUT", "/v1/keys/a", b"b") is not None, "the member accepts a write")
+        with process(*command):
+            saved = rb"pyraft_backup_timestamp_seconds\S* [1-9]"
+            eventually(lambda: re.search(saved, request("GET", "/metrics") or b""), "the backup is reported")
+    [file] = folder.iterdir()
+    with member("new", "--set", "allow_new_cluster=false"):
+        eventually(lambda: request("GET", "/v1/health") is not None, "the empty member is up")
+        init = [program, "init", tmp_path / "new", "--from", file]
+        subprocess.run(init, env=environment(), timeout=WAIT_TIMEOUT, check=True)
+        eventually(lambda: request("GET", "/v1/keys/a") == b"b", "the new cluster has the key")
+
+
 def test_size_is_changed_only_in_the_manifest():
     """The next ``kubectl apply`` would undo ``kubectl scale``, and stop the added voters."""
     pages = [PROJECT / "README.md", *DEPLOY.glob("*.*"), *(PROJECT / "docs").rglob("*.md")]
@@ -257,7 +341,7 @@ def test_size_is_changed_only_in_the_manifest():
 def test_manifests_match_kubernetes_schema():
     validate = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate has 22 MB of schemas")
 
-    for item in MANIFESTS.values():
+    for item in *MANIFESTS.values(), BACKUP_CLAIM, BACKUP_JOB:
         validate.validate(item, "1.30", strict=True)
 
 
@@ -365,7 +449,7 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
         "".join(f"{address} {pod}.pyraft.default.svc.cluster.local\n" for pod, address in addresses.items())
     )
     (script,) = CONTAINER["args"]
-    running = []
+    pods = []
 
     def start(pod):
         replacements = {
@@ -390,7 +474,7 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
             str(hosts),
         ]
         path = f"{program.parent}{os.pathsep}{os.environ['PATH']}"
-        running.append(
+        pods.append(
             subprocess.Popen(
                 [*with_hosts, *CONTAINER["command"], command],
                 env=environment(**variables, PATH=path),
@@ -413,9 +497,9 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
         start(last)
         eventually(lambda: send(addresses[last], clients, "GET", key) == b"red", "the second pod has the key")
     finally:
-        for process in running:
+        for process in pods:
             process.terminate()
-        for process in running:
+        for process in pods:
             process.wait(WAIT_TIMEOUT)
 
 

@@ -46,7 +46,7 @@ def test_a_bad_write_is_undone_after_25000_entries_and_three_snapshots(tmp_path)
     with closing(Service(tmp_path / "service").secure()) as service:
         service.start(*NAMES)
         earlier = service.send("n1", "/seats/a0/hold?owner=ann&seconds=3600", "k0")
-        service.run("./back-up")
+        service.run("mkdir backups; pyraft backup backups --keep 24 --timeout 60")
         [backup] = (service.home / "backups").iterdir()
         held = service.send("n1", "/seats/a1/hold?owner=ann&seconds=3600", "k1")
         assert service.send("n1", "/seats/a1/buy?owner=ann", "mistake")[0] == 200
