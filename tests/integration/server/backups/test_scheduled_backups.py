@@ -74,7 +74,7 @@ class Job:
         return output
 
     def add(self, *servers, keep=2):
-        """Append an entry, take a backup from the first of ``servers`` that gives one, and return its name."""
+        """Append an entry, take a backup from one of ``servers``, and return the file's name."""
         advance(servers[-1])
         return Path(json.loads(self.run(servers, "--json", keep=keep).out)["file"]).name
 
@@ -322,7 +322,7 @@ def test_a_stopped_run_loses_nothing_and_the_next_run_tidies_up(job, server, ste
 
 
 class Clock:
-    """The time of ``--every``. Each pause passes at once and runs the next step, and SIGTERM follows the last."""
+    """The time of ``--every``. Each pause ends at once and runs a step. SIGTERM follows the last."""
 
     def __init__(self, monkeypatch, *steps):
         self.now, self.pauses, self._steps = 1_800_000_000.0, [], iter(steps)
