@@ -2,7 +2,10 @@
 
 import io
 import os
+import re
+import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
@@ -68,6 +71,38 @@ def test_a_corrupt_page_fails_the_snapshot_and_names_the_file(fsm, tmp_path, nam
 
     with pytest.raises(StorageError, match=f"{path} is corrupt"):
         write(fsm)
+
+
+def test_a_row_that_cannot_be_read_fails_the_snapshot(fsm, tmp_path):
+    fsm.close()
+    [path] = tmp_path.glob("*.sqlite")
+    row = b"\x03\x1d\x02name 777"  # The header's size, and the types of a text of 8 bytes and of an integer.
+    path.write_bytes(path.read_bytes().replace(row, b"\x7f" + row[1:]))
+    fsm.open(str(tmp_path))
+
+    with pytest.raises(StorageError, match="the table t has a malformed row"):
+        write(fsm)
+    fsm.restore(io.BytesIO(path.read_bytes()))  # An earlier backup with such a row can still be restored.
+
+
+def test_a_read_error_fails_the_snapshot(fsm, tmp_path):
+    snapshot = fsm.snapshot()
+    [path] = tmp_path.glob("*.sqlite")
+    error = sqlite3.OperationalError("disk I/O error")
+    with (
+        mock.patch.object(database, "find_corruption", side_effect=error),
+        pytest.raises(StorageError) as caught,
+    ):
+        persist(snapshot, io.BytesIO())
+    snapshot.release()
+
+    assert f"{path} is corrupt or unreadable: disk I/O error" in str(caught.value)
+
+
+def test_a_check_that_does_not_compile_is_no_sign_of_corruption(fsm, monkeypatch):
+    monkeypatch.setattr(database, "_UNDEFINED", re.compile("(?!)"))  # No placeholder fits the schema's needs.
+
+    fsm.restore(write(fsm))
 
 
 def test_a_long_check_shows_progress_and_ends_at_a_shutdown(fsm, monkeypatch):
