@@ -162,7 +162,10 @@ def damage(opened, tmp_path):
         struct.pack_into(">I", data := bytearray(intact), offset, number)
         path.write_bytes(data)
         with closing(opened("leader")) as fsm:
-            return data, snapshot_of(fsm)
+            # A stored snapshot would fail its check, but a peer receives the stream.
+            streamed = b"".join((snapshot := fsm.snapshot()).stream().chunks())
+            snapshot.release()
+            return data, streamed
 
     return intact, overwrite
 
