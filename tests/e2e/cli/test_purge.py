@@ -351,6 +351,38 @@ def test_unreadable_and_half_deleted_snapshots_are_removed(new_cluster, name):
     assert not files_with_mark(cluster.home)
 
 
+def test_the_snapshot_of_a_rejected_restore_is_removed(new_cluster):
+    leader = (cluster := new_cluster(size=1)).start_all(retain=3)
+    term, members = leader.term, leader.status().configuration
+    cluster.stop()
+    cluster.start_all(retain=3)
+    cluster.members["n1"].write("later", 1)
+    cluster.stop()
+    (sink := FileSnapshotStore(cluster.home / "n1", 3).create(1, 5000, term, members, 1, None)).write(
+        MARK.encode()
+    )
+    sink.close()
+    cluster.start_all(retain=3)
+
+    cluster.purge()
+
+    assert not files_with_mark(cluster.home)
+
+
+def test_a_class_that_prepares_each_connection_itself_keeps_it_and_is_named(new_cluster):
+    class Preparing(Rows):
+        def open(self, directory):
+            metadata = super().open(directory)
+            self.prepared = id(self.db)
+            return metadata
+
+    (cluster := new_cluster("sqlite", size=1)).start_all(fsm=(fsm := Preparing()))
+    cluster.write_and_erase()
+
+    assert json.loads(cluster.purge("--json", code=1).out)["purged"] == {"n1": ["state machine"]}
+    assert cluster.rafts[0].read(lambda _: id(fsm.db), WAIT_TIMEOUT).result() == fsm.prepared
+
+
 def test_a_lone_member_can_still_fall_back_from_a_corrupt_snapshot(new_cluster):
     (cluster := new_cluster(size=1)).start_all()
     cluster.write_and_erase()

@@ -39,11 +39,12 @@ def commands_for(name, module):
             *(dispatch.encode(None, fleet.join, name, 9) for name in "ba"),
             dispatch.encode(None, fleet.expire, "b"),
         ]
+    if name == "Accounts":
+        return [dispatch.encode(key, module[name].deposit, key[0], 5) for key in ("b1", "a1", "b2", "b1")]
     if name == "Locks":
         acquire, release = module["acquire"], module["release"]
         return [acquire("gate", "bob", lease=60), acquire("door", "ann", lease=1), release("gate", "bob")]
     return {
-        "Accounts": as_json(["bob", 5], ["ann", 7], ["bob", 1]),
         "Counter": [b"1", b"2", b"-3"],
         "Guestbook": [b"bob", b"ann"],
         "KeyValueStore": as_json(["b", "1"], ["a", "2"], ["b", "3"]),

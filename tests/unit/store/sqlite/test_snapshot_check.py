@@ -9,10 +9,13 @@ from unittest import mock
 
 import pytest
 
-from pyraft import Log, LogType, RaftShutdownError, StorageError
+from pyraft import Log, LogType, Raft, RaftError, RaftShutdownError, StorageError
 from pyraft.core.apply.persist import persist
 from pyraft.store import SqliteFSM
 from pyraft.store.sqlite import database
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.serve_processes import pyraft
 
 
 class Names(SqliteFSM):
@@ -120,3 +123,27 @@ def test_a_long_check_shows_progress_and_ends_at_a_shutdown(fsm, monkeypatch):
     with pytest.raises(RaftShutdownError):
         write(fsm, shut_down_soon)
     assert set(sizes) == {0} and len(sizes) < 20
+
+
+def test_a_survivor_with_such_a_row_can_still_be_recovered(tmp_path):
+    def open_member():
+        transport = InmemTransport(InmemNetwork(), "n1")
+        return Raft.open(tmp_path, id="n1", fsm=Words(), bootstrap={"n1": "n1"}, transport=transport)
+
+    class Words(SqliteFSM):
+        schema = "CREATE TABLE t (name TEXT, n INTEGER); CREATE TABLE u (n)"
+
+        def execute(self, log):
+            self.db.execute(log.data.decode())
+
+    with open_member() as raft:
+        raft.apply(b"INSERT INTO t VALUES ('name 777', 777), ('', 0)", WAIT_TIMEOUT, forward=True).result()
+    [path], row = tmp_path.glob("state/*.sqlite"), b"\x03\x1d\x02name 777"
+    assert row in path.read_bytes()
+    path.write_bytes(path.read_bytes().replace(row, b"\x7f" + row[1:]))
+    pyraft("recover", tmp_path, "--yes", "--no-copy")
+
+    with open_member() as raft:
+        raft.apply(b"INSERT INTO u VALUES (1)", WAIT_TIMEOUT, forward=True).result()
+        with pytest.raises(RaftError, match="malformed row"):
+            raft.snapshot().result(WAIT_TIMEOUT)
