@@ -85,8 +85,8 @@ MUTANTS = (
     Mutant(
         name="purge-keeps-a-recent-snapshot-of-a-state-on-disk",
         file="core/purge/member.py",
-        before=" or meta.index == checkpoint.index]",
-        after="]",
+        before="self._remove_snapshots(old)",
+        after="pass",
         source="a snapshot of a database has the unused parts of its pages",
         workload="on-disk",
     ),
