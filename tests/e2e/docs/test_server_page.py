@@ -16,12 +16,12 @@ from tests.support.tokens import SECRET, line, write_secret
 
 [PROGRAM] = [each.code for each in FRAGMENTS if "run-a-server.md" in each.place and "run(" in each.code]
 
-SHOP = """
+ORDERS = """
 from pyraft import command, query
 from pyraft.store import SqliteFSM
 
 
-class Shop(SqliteFSM):
+class Orders(SqliteFSM):
     schema = "CREATE TABLE orders (id INTEGER PRIMARY KEY, total INTEGER CHECK (total > 0))"
 
     @command
@@ -43,7 +43,7 @@ class Shop(SqliteFSM):
 def test_the_service_takes_keyed_orders_expires_them_and_stops(tmp_path):
     web, [member] = Served(Tls.from_secret(SECRET).ca), free_addresses(1)
     code = PROGRAM.replace("127.0.0.1:7551", member).replace("127.0.0.1:7552", web.address)
-    for name, text in {"service.py": code, "shop.py": SHOP, "callers": line("ann", "write")}.items():
+    for name, text in {"service.py": code, "orders.py": ORDERS, "callers": line("ann", "write")}.items():
         (tmp_path / name).write_text(text)
     write_secret(tmp_path)
 

@@ -178,7 +178,7 @@ def follow_the_service(home):
     machines.roll(install)
     assert run("n1", MIGRATE)
     assert post("a1/buy?owner=ann", "k2") == sold
-    assert post("a1/refund?owner=ann", "k3")["refund"] > sold["ticket"]
+    assert post("a1/refund?owner=ann", "k3")["id"] > sold["ticket"]
 
 
 @pytest.mark.nightly

@@ -14,6 +14,7 @@ from tests.support.web_page import FILES
 
 # Fragments use names from the surrounding text, and may import packages that are not installed.
 PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'
+DECLARING = "from dataclasses import dataclass\nfrom enum import Enum\n"
 # `make types` checks these, whose modules have the same names as those of other examples.
 CHECKED = {
     path for name in ("workers", "shards", "ledger") for path in PROJECT.glob(f"examples/{name}/**/*.py")
@@ -51,9 +52,9 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
         files.append(tmp_path / f"{module_name(block.place)}.py")
         # mypy rejects the argument ``version`` in a class statement whose base is undefined.
         code = re.sub(
-            r"(?m)^class .*version=\d+\):", r"\g<0>  # type: ignore[call-arg, unused-ignore]", block.code
+            r"(?m)^class .*version=\d+.*\):", r"\g<0>  # type: ignore[call-arg, unused-ignore]", block.code
         )
-        files[-1].write_text(PARTIAL + code)
+        files[-1].write_text(PARTIAL + (DECLARING if "@dispatch.since" in code else "") + code)
 
     files += EXAMPLES
     # The second release of the tutorial reuses the names of its modules.
