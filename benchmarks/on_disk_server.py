@@ -128,7 +128,8 @@ class RequestHandler:
             future.result()
 
     def purge(self, seconds: float) -> dict[str, str]:
-        return RaftInternals(self._raft).purge(seconds).result().failed
+        result = RaftInternals(self._raft).purge(seconds).result()
+        return result.failed | {id: f"it has kept {parts}" for id, parts in result.purged.items() if parts}
 
     def start_writing(self, rows: int, rate: float = _WRITES_PER_SECOND, forward: bool = False) -> None:
         def write() -> None:
