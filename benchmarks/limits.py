@@ -1,9 +1,10 @@
-"""Measure the machine's disk and RPC latency, as a baseline for the benchmark results."""
+"""Measure the latency of the machine's disk, scheduler and RPCs, as a baseline for the benchmark results."""
 
 import os
 import queue
 import statistics
 import tempfile
+import threading
 import time
 from concurrent import futures
 from pathlib import Path
@@ -42,6 +43,29 @@ def file_flush(home: Path | None = None, rounds: int = 200) -> float:
         finally:
             os.close(handle)
         return statistics.median(times)
+
+
+def thread_wakeup(rounds: int = 500) -> float:
+    """Return the median seconds from signaling a blocked thread until that thread runs."""
+    signals: queue.SimpleQueue[float | None] = queue.SimpleQueue()
+    times: queue.SimpleQueue[float] = queue.SimpleQueue()
+
+    def wait() -> None:
+        for start in iter(signals.get, None):
+            times.put(time.perf_counter() - start)
+
+    thread = threading.Thread(target=wait)
+    thread.start()
+    found = []
+    try:
+        for _ in range(rounds):
+            time.sleep(0.001)  # The thread's core must go idle, because a busy host is slow to resume it.
+            signals.put(time.perf_counter())
+            found.append(times.get())
+    finally:
+        signals.put(None)
+        thread.join()
+    return statistics.median(found)
 
 
 def grpc_round_trip(rounds: int = 500) -> float:
