@@ -216,6 +216,36 @@ def test_mixins_decorators_overrides_loose_annotations_and_copies_work():
         dispatch.encode("a", Counting.add, 1)
 
 
+@pytest.mark.parametrize("initial", [None, 5, "a list that two attributes share"])
+def test_a_deleted_attribute_stays_deleted_and_a_later_one_gets_its_initial_value(initial):
+    class Auction(Service, version=1):
+        def __init__(self):
+            self.offer, self.bids = initial, []
+            self.same = self.bids if isinstance(initial, str) else []
+
+        @since(1)
+        def close(self, log):
+            del self.offer
+
+        @since(1)
+        def reopen(self, log):
+            self.offer = 7
+
+    class Later(Auction, version=2):
+        def __init__(self):
+            super().__init__()
+            self.notes = []
+
+    call(fsm := Auction(), None, Auction.close)
+    data = written(fsm.snapshot())
+    same, later = restored(Auction(), data), restored(Later(), data)
+
+    assert written(same.snapshot()) == data
+    assert (hasattr(same, "offer"), hasattr(later, "offer"), later.notes) == (False, False, [])
+    call(same, None, Auction.reopen)
+    assert restored(later, written(same.snapshot())).offer == 7
+
+
 def test_another_class_must_name_its_commands_as_its_entries_do():
     with pytest.raises(ConfigError, match=r"named positive\.<locals>\.wrapper.*functools\.wraps"):
         check_versioned(type("Other", (Bank,), {"add": since(1)(positive(None))})())
