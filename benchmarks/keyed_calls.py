@@ -1,4 +1,4 @@
-"""Compare a route that awaits ``call_once`` on its member's own class with one that awaits ``Raft.apply``."""
+"""Compare a route that submits a command with a key, as the manual's services do, with one that has no key."""
 
 import argparse
 import sys
@@ -11,7 +11,7 @@ from .members import Member, free_addresses, running, usage
 from .tables import markdown
 from .web import HOME, Case, send_requests
 
-KINDS = "Replicated", "SqliteFSM"
+KINDS = "Service", "Replicated", "SqliteFSM"
 ROUTES = "keyed", "direct"
 
 

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import sys
 import time
+from collections.abc import Awaitable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -11,13 +12,22 @@ from uuid import uuid4
 
 from fastapi import FastAPI
 
-from pyraft import Replicated, command, run
+from pyraft import Log, Replicated, command, dispatch, run
 from pyraft.server import Frontend, Server
 from pyraft.store import SqliteFSM, encode_call
 
 from .control import serve_requests
 
 _TIMEOUT = 60.0
+
+
+class Totals(dispatch.Service, version=1):
+    def __init__(self) -> None:
+        self.total = 0
+
+    @dispatch.since(1)
+    def add(self, log: Log, amount: int) -> None:
+        self.total += amount
 
 
 class InMemory(Replicated):
@@ -52,7 +62,7 @@ class RequestHandler:
 
 
 def _main(folder: str, kind: str, id: str, web: str, *addresses: str) -> None:
-    cls: Any = InMemory if kind == "Replicated" else InSqlite
+    cls: Any = {"Service": Totals, "Replicated": InMemory, "SqliteFSM": InSqlite}[kind]
     members = {f"n{number}": address for number, address in enumerate(addresses)}
 
     def open_member() -> Server:
@@ -63,14 +73,18 @@ def _main(folder: str, kind: str, id: str, web: str, *addresses: str) -> None:
     async def serve(server: Server, stopping: asyncio.Event) -> None:
         app, client = FastAPI(), server.client(timeout=_TIMEOUT)
 
+        def apply(key: str | None) -> Awaitable[object]:
+            data = dispatch.encode(key, cls.add, 1) if cls is Totals else encode_call(cls.add, 1)
+            return server.raft.apply(data, _TIMEOUT, forward=True)
+
         @app.get("/run/keyed")
         async def keyed() -> dict[str, int]:
-            await client.call_once("ann", uuid4(), cls.add, 1)
+            await (apply(str(uuid4())) if cls is Totals else client.call_once("ann", uuid4(), cls.add, 1))
             return {}
 
         @app.get("/run/direct")
         async def direct() -> dict[str, int]:
-            await server.raft.apply(encode_call(cls.add, 1), _TIMEOUT, forward=True)
+            await apply(None)
             return {}
 
         serving = asyncio.create_task(Frontend(server.raft, app, insecure=True).serve(web, stopping))

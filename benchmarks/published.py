@@ -14,32 +14,46 @@ _ROWS = {
     "Commands per second, 64 blocking clients": [clients(64)],
     "Commands per second, best of 1,024 and 8,192 in flight": PEAK,
 }
-_README_COLUMNS = 4
-_README_ROWS = ("Median latency, one command at a time", "Commands per second, 64 blocking clients")
 # These colors are legible on both light and dark backgrounds.
 _INK = "#7d8590"
 _COLORS = {"pyraft": "#2f81f7", "hashicorp": "#db6d28"}
 
 
 def report(groups: Sequence[Group], values: Values) -> str:
-    """Return the README's table, the same with all subjects, and the tables of forwarded commands and arrivals."""
+    """Return the README's ratios, the figures of all subjects, and the tables of forwarded commands and arrivals."""
     parts = []
     if loads := _named(groups, "load"):
         lines = _load_lines(loads, values)
-        short = [lines[0][: 1 + _README_COLUMNS]]
-        for group in loads:
-            for title, *cells in _load_lines([group], values):
-                if title in _README_ROWS:
-                    short.append([f"{_disk(group)}: {title}", *cells[:_README_COLUMNS]])
         for group in _named(groups, "failover"):
-            kills = [failover_seconds(group, each, values) for each in loads[0].subjects[:_README_COLUMNS]]
+            kills = [failover_seconds(group, each, values) for each in loads[0].subjects]
             cells = [f"{median(seconds):.2f} s" if seconds else "Not measured" for seconds in kills]
-            short.append(["**Failover** after the leader's process is killed", *cells])
-        parts += ["### For the README", markdown(short), "### For the performance page", markdown(lines)]
+            lines.append(["**Failover** after the leader's process is killed", *cells])
+        ratios = markdown(_ratio_lines(loads, values))
+        parts += ["### For the README", ratios, "### For the performance page", markdown(lines)]
         parts.append(markdown(_forwarded_lines(loads, values)))
     if found := _named(groups, "arrivals"):
         parts.append(markdown(_arrival_lines(found, values)))
     return "\n\n".join(parts)
+
+
+def _ratio_lines(groups: Sequence[Group], values: Values) -> list[list[str]]:
+    """Return pyraft's speed as a multiple of that of the fastest hashicorp/raft in each case."""
+    columns = [(group, each) for group in groups for each in group.subjects if each.library == "pyraft"]
+    lines = [["Speed", *(f"{_disk(group)}: {_title(each)}" for group, each in columns)]]
+    for title, cases in _ROWS.items():
+        cells = []
+        for group, subject in columns:
+            peers = [each for each in group.subjects if each.library != "pyraft"]
+            own = _speed(values, group, cases, subject)
+            best = max((_speed(values, group, cases, each) for each in peers), default=0)
+            cells.append(f"{own / best:.2f}" if own and best else "Not measured")
+        lines.append([title, *cells])
+    return lines
+
+
+def _speed(values: Values, group: Group, cases: Sequence[Case], subject: Subject) -> float:
+    figure = max(_median(values, group, case, subject) for case in cases)
+    return 1 / figure if figure and cases[0].figure != "per_second" else figure
 
 
 def _load_lines(groups: Sequence[Group], values: Values) -> list[list[str]]:

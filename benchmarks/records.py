@@ -1,4 +1,4 @@
-"""The state ``records`` of ``benchmarks.state_machines``: the manual's large ``FSM`` on ``Raft.open``.
+"""The state ``records`` of ``benchmarks.state_machines``: a large ``Service`` or ``FSM`` on ``Raft.open``.
 
 The leader's process sends one command at a time, with random pauses of 10 ms on average.
 """
@@ -9,11 +9,12 @@ import random
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
-from pyraft import FSM, Log, Raft, Records
+from pyraft import FSM, Log, Raft, Records, dispatch
 
 from .control import serve_requests
 from .members import running
@@ -21,11 +22,37 @@ from .processes import process_metrics
 
 COUNT = 1_000_000
 EVENTS = "snapshot", "idle snapshot", "verification"
+SERVICE = "dataclasses"
+"""The kind of record that a ``Service`` stores."""
+
+
+@dataclass(frozen=True)
+class User:
+    name: str
+    since: int
+    mail: str
+
+
 KINDS: dict[str, Callable[..., object]] = {
+    SERVICE: User,
     "tuples": lambda **fields: (*fields.values(),),
     "frozendicts": frozendict,
 }
 _TIMEOUT = 120.0
+
+
+def _write(users: dict[str, Any], log: Log, kind: str, first: int, end: int) -> None:
+    for n in range(first, end):
+        users[f"user-{n}"] = KINDS[kind](name=f"name {n}", since=log.index, mail=f"user-{n}@example.com")
+
+
+class UserService(dispatch.Service, version=1, types=[User]):
+    def __init__(self) -> None:
+        self.users: dict[str, User] = {}
+
+    @dispatch.since(1)
+    def write(self, log: Log, first: int, end: int) -> None:
+        _write(self.users, log, SERVICE, first, end)
 
 
 class Users(FSM):
@@ -35,11 +62,7 @@ class Users(FSM):
         self.users: dict[str, object] = {}
 
     def apply(self, log: Log) -> None:
-        kind, *bounds = json.loads(log.data)
-        for n in range(*bounds):
-            self.users[f"user-{n}"] = KINDS[kind](
-                name=f"name {n}", since=log.index, mail=f"user-{n}@example.com"
-            )
+        _write(self.users, log, *json.loads(log.data))
 
     def snapshot(self) -> Records:
         return Records(self)
@@ -51,7 +74,7 @@ class Users(FSM):
 
 
 class RequestHandler:
-    def __init__(self, raft: Raft[Users]) -> None:
+    def __init__(self, raft: Raft[Any]) -> None:
         self._raft, self._kind = raft, ""
         self._memory: list[float] = []
         self._rng = random.Random(1)
@@ -61,7 +84,11 @@ class RequestHandler:
 
     def write(self, kind: str, count: int) -> None:
         for first in range(0, count, 5000):
-            command = json.dumps([kind, first, min(first + 5000, count)]).encode()
+            bounds = first, min(first + 5000, count)
+            if kind == SERVICE:
+                command = dispatch.encode(None, UserService.write, *bounds)
+            else:
+                command = json.dumps([kind, *bounds]).encode()
             self._raft.apply(command, _TIMEOUT, forward=True).result()
 
     def measure(self, kind: str, event: str) -> list[str]:
@@ -107,7 +134,8 @@ def run(folder: Path, addresses: list[str], scale: float) -> None:
 
 def _serve(folder: str, id: str, *addresses: str) -> None:
     members = {f"n{number}": address for number, address in enumerate(addresses)}
-    with Raft.open(Path(folder, id), id=id, address=members[id], fsm=Users(), bootstrap=members) as raft:
+    fsm = UserService() if Path(folder).name == SERVICE else Users()
+    with Raft.open(Path(folder, id), id=id, address=members[id], fsm=fsm, bootstrap=members) as raft:
         serve_requests(RequestHandler(raft))
 
 

@@ -5,7 +5,9 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
+from itertools import starmap
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -18,7 +20,7 @@ from .members import free_addresses, running
 from .tables import markdown
 from .web import HOME, Case, send_requests
 
-ROUNDS = 7
+ROUNDS = 9
 TTL = 10.0
 
 
@@ -43,6 +45,22 @@ class Seats(VersionedFSM, version=1):
 
     def restore(self, source: BinaryIO) -> None:
         Records.restore(self, source)
+
+
+@dataclass(frozen=True)
+class Seat:
+    state: str
+    owner: str
+    until: float
+
+
+class TypedSeats(dispatch.Service, version=1, types=[Seat]):
+    def __init__(self) -> None:
+        self.seats: dict[str, Any] = {}
+
+    @dispatch.since(1)
+    def hold(self, log: Log, seat: str, owner: Any, seconds: int) -> Seat:
+        return Seat("held", owner, log.appended_at / 1e9 + seconds)
 
 
 class _Discarding:
@@ -84,11 +102,32 @@ def commands(folder: Path, scale: float) -> list[list[str]]:
     return rows
 
 
+def service(folder: Path, scale: float) -> list[list[str]]:
+    """The CPU time of a command of a ``Service``, which has a key and returns its argument in a record."""
+
+    def measure(owner: object, count: int) -> list[float]:
+        calls = [(f"shop {n}", TypedSeats.hold, f"seat {n}", owner, 60) for n in range(count)]
+        encoded, entries = _timed(lambda: [*starmap(dispatch.encode, calls)])
+        applied = _timed(partial(list, map(TypedSeats().apply, [Log(data=each) for each in entries])))[0]
+        return [1e6 * each / count for each in (encoded, applied)]
+
+    rows, guests = [["Argument", "`dispatch.encode`", "`Service.apply`"]], range(100)
+    cases = [
+        ("1 string", "ann", 3000),
+        ("1 record", Seat("held", "ann", 1.5), 3000),
+        ("100 records", tuple(Seat("held", f"guest {n}", n / 7) for n in guests), 100),
+    ]
+    for label, owner, count in cases:
+        times = _medians(partial(measure, owner, int(count * scale) + 1))
+        rows.append([label, *(f"{each:.1f} µs" for each in times)])
+    return rows
+
+
 def snapshots(folder: Path, scale: float) -> list[list[str]]:
     """The CPU time of ``Records``. Each round has new records, whose hashes are not cached yet."""
 
     def measure(kind: type, count: int, cache: RetryCache) -> list[float]:
-        (fsm := Seats()).retries = cache
+        (fsm := TypedSeats() if kind is Seat else Seats()).retries = cache
         fsm.seats = {f"seat {n}": kind(state="held", owner=f"owner {n}", until=n / 3) for n in range(count)}
         first, again = _timed(fsm.snapshot)[0], _timed(fsm.snapshot)
         return [
@@ -99,7 +138,7 @@ def snapshots(folder: Path, scale: float) -> list[list[str]]:
     for number in range(int(4000 * scale)):
         full.once(str(number), None, partial(bytes, 10_000))
     rows = [["Records", "Commands wait, all records new", "Commands wait, none new", "Afterward"]]
-    cases = [(kind, size, RetryCache()) for kind in (frozendict, dict) for size in (count // 100, count)]
+    cases = [(kind, size, RetryCache()) for kind in (Seat, frozendict, dict) for size in (count // 100, count)]
     for kind, size, cache in *cases, (frozendict, count, full):
         label = f"{size:,} {kind.__name__}s" + (", and a full `RetryCache`" if cache else "")
         rows.append([label, *(f"{each:.1f} ms" for each in _medians(partial(measure, kind, size, cache)))])
@@ -144,7 +183,7 @@ def _command(folder: Path, *arguments: str) -> list[str]:
     return [sys.executable, "-m", "benchmarks.service_member", str(folder), *arguments]
 
 
-PARTS = {part.__name__: part for part in (commands, snapshots, frontend, leases)}
+PARTS = {part.__name__: part for part in (service, commands, snapshots, frontend, leases)}
 
 
 def main() -> None:
