@@ -9,7 +9,8 @@ REQUIRED = ["README.md", "ARCHITECTURE.md"]
 
 
 def pages() -> list[Path]:
-    named = [PROJECT / name for name in (*REQUIRED, "CONTRIBUTING.md", "examples/workers/README.md")]
+    examples = "examples/workers/README.md", "examples/protobuf_locks/README.md"
+    named = [PROJECT / name for name in (*REQUIRED, "CONTRIBUTING.md", *examples)]
     found = [path for path in [*named, *sorted((PROJECT / "docs").rglob("*.md"))] if path.is_file()]
     # The code blocks of generated pages are signatures, not programs.
     return [path for path in found if "<!-- Generated from" not in path.read_text(encoding="utf-8")]

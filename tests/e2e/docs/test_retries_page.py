@@ -9,11 +9,12 @@ from pyraft import Config, RaftError
 from pyraft.store import encode_call
 from pyraft.testing import SimCluster
 from tests.support.doc_pages import BLOCKS
+from tests.support.key_table import TABLE
 from tests.support.simulated import check_outcome
 
 SMALL_LOGS = Config(snapshot_threshold=10, snapshot_interval=0.5, trailing_logs=2)
 REUSED, REFUSED = {"error": "another request used this key"}, {"error": "not enough credit"}
-_, CACHE, TABLE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
+_, CACHE = (block.code for block in BLOCKS if "make-retries-safe" in block.place)
 
 
 def define(*sources):
@@ -23,7 +24,7 @@ def define(*sources):
 
 
 def ledger(name, table=TABLE):
-    """Return a class of the page, and a function that encodes its command."""
+    """Return a class that recognizes retries, and a function that encodes its command."""
     kind = define(CACHE.partition("\nwith ")[0], table)[name]
     if name == "SqlLedger":
         return kind, lambda *arguments: encode_call(kind.add, *arguments)

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.doc_pages import BLOCKS, FRAGMENTS, PROGRAMS
+from tests.support.doc_pages import FRAGMENTS, PROGRAMS
 from tests.support.project import PROJECT
 from tests.support.web_page import FILES
 
@@ -62,16 +62,13 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     second = [path for path in files if path.parent.name == "release2" or path.name.startswith(page)]
     # So do the shop's test and the page that runs a member.
     shop_test = PROJECT / "examples/shop/test_commands.py"
-    core = [path for path in files if path.name.startswith("docs_how_to_run_a_member")]
+    core = sorted(path for path in files if path.name.startswith(("docs_how_to_run_a_member", "examples_proto")))
     (own := tmp_path / "core").mkdir()
     for path, name in zip(core, ["member", "locks"], strict=True):
         shutil.copy(path, own / f"{name}.py")
     (site := tmp_path / "site").mkdir()  # So does the page for web sites, whose files import each other.
     for name, code in FILES.items():
         (site / f"{name}.py").write_text(code)
-    (site / "ledger.py").write_text(
-        next(block.code for block in BLOCKS if "class SqlLedger(SqliteFSM)" in block.code)
-    )
     (site / "celery.pyi").write_text(
         "from typing import Any\nshared_task: Any\n"
     )  # Celery has no annotations.

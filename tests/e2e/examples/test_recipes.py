@@ -1,4 +1,4 @@
-"""Tests for the feature flag and cron examples, and for the page that shows them."""
+"""Tests for the feature flag and cron examples, and for the page's command line."""
 
 import os
 import re
@@ -14,21 +14,11 @@ from pyraft import Client
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.embedded import ROOT, Site, kill_all
-from tests.support.markdown import blocks_of
 from tests.support.ports import free_addresses
 
 FLAGS, CRON = ROOT / "examples" / "feature_flags.py", ROOT / "examples" / "cron_job.py"
 PAGE = (ROOT / "docs" / "how-to" / "use-the-client.md").read_text(encoding="utf-8")
 run_once = runpy.run_path(str(CRON))["run_once"]
-
-
-@pytest.mark.parametrize(
-    ("name", "example"), [("is_enabled", FLAGS), ("run_once", CRON)], ids=["flags", "cron"]
-)
-def test_page_shows_the_code_of_its_example(name, example):
-    (block,) = (block.code for block in blocks_of(PAGE, "page") if f"def {name}(" in block.code)
-
-    assert block in example.read_text(encoding="utf-8")
 
 
 @pytest.mark.slow

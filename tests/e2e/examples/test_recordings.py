@@ -13,7 +13,6 @@ import pytest
 from tests.support.example_recordings import (
     SEATS,
     SHOP,
-    guide_blocks,
     record,
     run_test,
     shop_tests,
@@ -107,7 +106,7 @@ class Repository:
         (home / ".gitconfig").write_text(
             "[user]\nname=Ann\nemail=ann@example.org\n[maintenance]\nauto=false\n"
         )
-        (home / "record-deployed").write_text(*guide_blocks("git archive"))
+        shutil.copy(SHOP.parent / "record-deployed", home)
         shutil.copy(SHOP / "release1.py", self.source)
         (self.root / self.test).write_text(shop_tests()[0].replace("(0, 1, 12)", "(0, 1)"))
         assert self.check().startswith("recorded ")
