@@ -138,7 +138,9 @@ def snapshots(folder: Path, scale: float) -> list[list[str]]:
     for number in range(int(4000 * scale)):
         full.once(str(number), None, partial(bytes, 10_000))
     rows = [["Records", "Commands wait, all records new", "Commands wait, none new", "Afterward"]]
-    cases = [(kind, size, RetryCache()) for kind in (Seat, frozendict, dict) for size in (count // 100, count)]
+    cases = [
+        (kind, size, RetryCache()) for kind in (Seat, frozendict, dict) for size in (count // 100, count)
+    ]
     for kind, size, cache in *cases, (frozendict, count, full):
         label = f"{size:,} {kind.__name__}s" + (", and a full `RetryCache`" if cache else "")
         rows.append([label, *(f"{each:.1f} ms" for each in _medians(partial(measure, kind, size, cache)))])

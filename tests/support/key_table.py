@@ -40,15 +40,15 @@ class SqlLedger(SqliteFSM):
             self.db.execute("DELETE FROM results WHERE id <= (SELECT max(id) FROM results) - ?", (1_000_000,))
         return json.loads(row[1]) if row[0] == request else {"error": "another request used this key"}
 '''
-VIEWS = '''
+VIEWS = """
 import cluster
 from ledger import SqlLedger
 
 
 def add(user, key, amount):
     return cluster.client.call_once(user, key, SqlLedger.add, user, key, amount).result()
-'''
-SECOND = '''
+"""
+SECOND = """
 import ledger
 from pyraft import command
 
@@ -60,4 +60,4 @@ class SqlLedger(ledger.SqlLedger, version=2, previous=ledger.SqlLedger, compatib
     @command
     def add(self, caller: str, key: str, amount: int):
         return self._add(caller, amount)
-'''
+"""

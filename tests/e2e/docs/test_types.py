@@ -62,7 +62,9 @@ def test_code_blocks_and_examples_pass_mypy(tmp_path):
     second = [path for path in files if path.parent.name == "release2" or path.name.startswith(page)]
     # So do the shop's test and the page that runs a member.
     shop_test = PROJECT / "examples/shop/test_commands.py"
-    core = sorted(path for path in files if path.name.startswith(("docs_how_to_run_a_member", "examples_proto")))
+    core = sorted(
+        path for path in files if path.name.startswith(("docs_how_to_run_a_member", "examples_proto"))
+    )
     (own := tmp_path / "core").mkdir()
     for path, name in zip(core, ["member", "locks"], strict=True):
         shutil.copy(path, own / f"{name}.py")
