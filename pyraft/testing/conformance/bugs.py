@@ -15,20 +15,25 @@ from .warning import warn
 _BUGS = AttributeError, NameError, ImportError
 
 
-def check_for_bugs(fixture: _FsmFixture) -> None:
+def check_for_bugs(fixture: _FsmFixture) -> list[str]:
     """Report each command that never returns, and raises an error that suggests a mistake in its code.
+
+    Returns:
+        The names of all commands that never return, whatever they raise.
 
     Raises:
         AssertionError: If the state machine is a ``Service``. Any other may reject its input in that way.
     """
     fsm, returning, errors = fixture.make(), set[str](), dict[str, BaseException]()
+    called = set[str]()
     is_service = types_of(type(_unwrap(fsm))) is not None
     for log in fixture.logs():
         verb, value = _apply(fsm, log)
+        called.add(name := _name(log))
         if verb == "returned":
-            returning.add(_name(log))
+            returning.add(name)
         elif isinstance(value, _BUGS) or (is_service and isinstance(value, TypeError)):
-            errors.setdefault(_name(log), value)
+            errors.setdefault(name, value)
     for name, error in errors.items():
         if name not in returning:
             text = (
@@ -38,6 +43,7 @@ def check_for_bugs(fixture: _FsmFixture) -> None:
             if is_service:
                 raise AssertionError(text) from error
             warn(text)
+    return sorted(filter(str.isidentifier, called - returning))  # The commands of a plain FSM have no names.
 
 
 def _name(log: Log) -> str:

@@ -8,7 +8,7 @@ import pytest
 from pyraft import Log, dispatch
 from pyraft.testing import check_fsm, check_release
 from tests.support.banks import Bank
-from tests.support.recordings import Tally
+from tests.support.recordings import Tally, record
 from tests.support.services import Shelf, Status
 
 pytestmark = pytest.mark.quick
@@ -53,6 +53,15 @@ def test_another_class_gets_a_warning_and_a_refusal_gets_none():
         check_fsm(*broken(Bank, TypeError("pass a number")))
         check_fsm(*broken(Shelf, ValueError("sold out")))
     assert not caught
+
+
+@pytest.mark.parametrize("works", [False, True])
+def test_a_new_recording_names_a_command_that_is_always_refused(tmp_path, works):
+    cls, calls = broken(Shelf, ValueError("no such customer"))
+
+    _, message = record(cls, [*calls, dispatch.encode("c", cls.fail, works)], tmp_path)
+
+    assert ("Every call of" in message, "Every call of fail has raised" in message) == (not works, not works)
 
 
 def test_a_parameter_that_arrives_as_another_type_is_named():
