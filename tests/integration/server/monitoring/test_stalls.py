@@ -102,6 +102,7 @@ def test_a_stuck_migration_is_reported(tmp_path, capsys):
             eventually(lambda: server.raft.status().is_stalled, "the migration is stuck")
             problems = " ".join(server.raft.status().problems)
             assert "A migration is in progress" in problems and "restart" not in problems
+            assert " s in the trial of a migration after entry" in problems
             client.call(Orders.place, "")
             client.call(Orders.count)
             check_views(server, capsys, "down")

@@ -62,6 +62,26 @@ def test_the_old_release_can_return_until_the_operator_migrates(tmp_path, capsys
         assert not warnings(servers[0])
 
 
+def test_a_held_migration_is_not_promised_to_a_later_call(tmp_path, caplog):
+    caplog.set_level("INFO", "pyraft")
+    with deployed(tmp_path, Cents, hold_migrations=True) as ([server], _):
+        call(server, Cents.add, 1)
+
+    (message,) = [text for text in caplog.messages if text.startswith("postponed")]
+    assert message.endswith("run `pyraft migrate`") and "later call" not in message
+
+
+def test_migrate_in_the_middle_of_a_rollout_starts_with_what_to_do(tmp_path, capsys):
+    with deployed(tmp_path, Euros, Cents, hold_migrations=True) as (servers, _):
+        call(servers[0], Euros.add, 1)
+        capsys.readouterr()
+        for server in servers:
+            assert cli(server, "migrate") == 1
+            assert capsys.readouterr().err == (
+                "pyraft: cannot migrate the state to class version 2 yet: upgrade the application on n1\n"
+            )
+
+
 @both_kinds
 def test_a_due_migration_is_reported_and_the_old_release_is_then_refused_plainly(tmp_path, old, new):
     with deployed(tmp_path, new) as ([server], _):
