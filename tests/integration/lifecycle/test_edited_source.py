@@ -87,8 +87,10 @@ def home(tmp_path, till):
 def test_edited_fee_is_refused_until_the_previous_code_returns(home, till):
     assert total(home, till(fee=1, word="sum")) == 83
 
-    with pytest.raises(WrongStateError, match=r"`pyraft accept DIR`.* entry 3 now stores.* previous code"):
+    with pytest.raises(WrongStateError, match=r"`pyraft accept DIR`.* entry 3 now stores") as refused:
         total(home, till(fee=2))
+    assert "gives the original number again, unless that number is local" in str(refused.value)
+    assert "the only member" in str(refused.value) and "another member" not in str(refused.value)
     assert total(home, till(fee=1)) == 83
 
 

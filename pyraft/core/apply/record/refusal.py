@@ -12,10 +12,12 @@ from ....log import COMMAND, Log, LogType
 from ...state.verdict import Verdict
 lazy from ..events import Futures
 
+_ACCEPT = "If the change was intended, stop it and run `pyraft accept DIR`"
 _REMEDY = (
     "Use another member. This one serves again once its state equals theirs, such as after a restart with the right "
-    "code. If the change was intended, stop it and run `pyraft accept DIR`"
+    f"code. {_ACCEPT}"
 )
+_REMEDY_ALONE = f"It is the only member. Restart it with the right code. {_ACCEPT}"
 SNAPSHOT_CAVEAT = (
     ". The state machine has no digest(), so its snapshots were compared, which can differ although the states are "
     "equal. A digest() would settle that"
@@ -33,6 +35,7 @@ class Refusal:
         latest_verdict: The latest verdict, even if a snapshot has ended it. Written by the verification.
         replay: How the replay contradicts the original run, or "". Written by the FSM thread.
         on_change: Called after each change. It must not block.
+        is_alone: Returns whether this server is the only member of its cluster.
     """
 
     def __init__(self, server_id: str) -> None:
@@ -41,6 +44,7 @@ class Refusal:
         self.latest_verdict: Verdict | None = None
         self.replay = ""
         self.on_change: Callable[[], None] = lambda: None
+        self.is_alone: Callable[[], bool] = bool
 
     @property
     def verdict(self) -> Verdict | None:
@@ -65,7 +69,8 @@ class Refusal:
         name = display_name(self._server_id)
         if self.has_lost_tie:
             return f"{name} refuses reads and commands, because {cause}"
-        return f"{name} refuses reads and commands, because its state is wrong. {_REMEDY}. The cause: {cause}"
+        remedy = _REMEDY_ALONE if self.is_alone() else _REMEDY
+        return f"{name} refuses reads and commands, because its state is wrong. {remedy}. The cause: {cause}"
 
     def error(self) -> WrongStateError:
         """Return the error for a read, or for a command that has not been queued."""
