@@ -233,6 +233,19 @@ def test_writes_in_the_block_of_a_lost_lock_are_refused(clients, view):
     one.put("fenced", b"after the block").result()
 
 
+def test_the_advice_after_a_lost_lock_works(clients):
+    one = clients[0]
+    with pytest.raises(LockLostError), (lock := one.lock("advised")) as hold:
+        doubt_session(hold)
+        again = lock.acquire().result(WAIT_TIMEOUT)
+        error = one.put("advised", b"late").exception()
+        again.release().result()
+
+    assert "acquire() inside its with block does not help. Leave the block, enter a new one" in str(error)
+    with lock:
+        one.put("advised", b"in a new block").result()
+
+
 def test_write_after_a_pause_is_refused_at_once(clients, monkeypatch):
     """No timer has noticed the loss yet, and the thread of the session is of no help during an outage."""
     one = clients[0]

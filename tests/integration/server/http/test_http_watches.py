@@ -269,6 +269,16 @@ def test_ending_a_stream_does_not_cancel_the_enclosing_task(server, hangs_up):
     assert asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT)) == 0
 
 
+def test_a_watch_during_a_shutdown_is_told_so(server, monkeypatch):
+    EventSource(server, "late/").close()
+    monkeypatch.setattr(server._app._watches, "is_closed", True)
+
+    response = send_http(server, "GET", "/v1/watch")
+
+    assert response.status == 503
+    assert response.json["error"] == "this member is shutting down; use another member"
+
+
 def test_excess_watches_and_connections_are_rejected_with_503(server, monkeypatch):
     monkeypatch.setattr(watching, "MAX_WATCHES", 30)
     monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 60)

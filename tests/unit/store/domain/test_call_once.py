@@ -312,6 +312,8 @@ def test_bad_key_is_the_visitors_fault_and_a_bad_caller_the_programs():
     for caller in None, "", object(), False:
         with pytest.raises(ConfigError, match="caller must be"):
             encode_once(caller, A, Counter.add)
+    with pytest.raises(ConfigError, match=r'without callers=\. Give .*request\.state\.caller or "guest"'):
+        encode_once("", A, Counter.add)
     with pytest.raises(ConfigError, match="is a @query"):
         encode_once(7, A, Counter.total)
 
