@@ -250,6 +250,18 @@ def test_command_announces_the_gap_unless_it_is_given_one(tmp_path, lost, capsys
         assert "16 digits" in capsys.readouterr().err
 
 
+def test_command_announces_no_gap_for_an_older_backup_of_the_same_cluster(tmp_path, lost, capsys):
+    foreign, index, _ = lost
+    with leading(tmp_path / "data") as server:
+        server.raft.backup(own := tmp_path / "own.backup").result(WAIT_TIMEOUT)
+        while server.raft.commit_index <= index:
+            server.raft.barrier().result(WAIT_TIMEOUT)
+        for backup in own, foreign:
+            pyraft("restore", backup, "--yes", "--timeout", WAIT_TIMEOUT, servers=[server])
+            has_gap = server.raft.status().snapshot_index > 10**15
+            assert has_gap == ("16 digits" in capsys.readouterr().err) == (backup is foreign)
+
+
 def test_bad_advance_changes_nothing(tmp_path, lost):
     backup = lost[0]
     with leading(tmp_path / "data") as server:
