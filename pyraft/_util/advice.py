@@ -76,7 +76,7 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
         "Before a server starts empty, list all current voters in --members, or use --join instead (members= or "
         "join= for embed)",
     ),
-    (r"bootstrap=", "--members"),
+    (r"(?<!--members \(or )bootstrap=", "--members"),  # A forwarded error is translated twice.
     (rf"advertise={_STRING}", "--advertise {}"),
     (rf"(?<=pass )clients={_STRING}", "--clients {}"),
     (r"tls=Tls\.from_secret\(secret\)", "--secret-file FILE"),
@@ -95,13 +95,26 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
 The CLI form is a template or a function. Either receives the string literals in the matched text.
 """
 
+_MEMBERS = "--members (or bootstrap=)"
+_JOIN = "--join (or joining=True, or join= for a Server or embed)"
+_FOR_ANY_MEMBER = {
+    NO_CLUSTER_HINT: f"use {_MEMBERS} to create a cluster, or {_JOIN} to join an existing one",
+    EMPTY_START: f"Before a server starts empty, list all current voters in {_MEMBERS}, or use {_JOIN}",
+    "bootstrap=": _MEMBERS,
+}
+"""The forms that replace those of ``ADVICE`` if the member may be a program, which has no such options."""
+
 # One pass over the text, so that an id that looks like a call is not translated a second time.
 _ANY_ADVICE = "|".join(f"(?P<_{index}>{pattern})" for index, (pattern, _) in enumerate(ADVICE))
 
 
-def to_cli_advice(text: str) -> str:
-    """Return ``text`` with each Python call or argument replaced by its CLI form."""
-    return re.sub(_ANY_ADVICE, _cli_form, text)
+def to_cli_advice(text: str, *, is_serve: bool = False) -> str:
+    """Return ``text`` with each Python call or argument replaced by its CLI form.
+
+    Unless ``is_serve`` says that the text is about ``pyraft serve``, the list of members is named both ways.
+    """
+    forms = {} if is_serve else _FOR_ANY_MEMBER
+    return re.sub(_ANY_ADVICE, lambda match: forms.get(match[0]) or _cli_form(match), text)
 
 
 def describe_first_start(command: str, is_needed_everywhere: bool) -> str:

@@ -200,7 +200,7 @@ class Cluster:
 
     def assert_refuses(self, id, reason, *options):
         assert f"nothing was purged because of {id} (" in (error := self.purge(*options, code=1).err)
-        assert reason in error
+        assert reason in error and "deletes the log" not in error
         assert {raft.status().first_index for raft in self.rafts} == {1}
 
 
@@ -253,6 +253,7 @@ def test_it_asks_for_confirmation(new_cluster, capsys, monkeypatch, answer):
 
     output = pyraft(capsys, "purge", cluster.home / "n1", code={"no\n": 1, "": 2, "yes\n": 0}[answer])
 
+    assert output.err.startswith("Unless a member is down")
     assert "deletes the log of n1, so no earlier write can be undone" in output.err
     assert bool(files_with_mark(cluster.home)) == (answer != "yes\n")
 

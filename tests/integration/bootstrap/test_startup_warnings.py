@@ -59,6 +59,7 @@ def test_server_started_at_different_address_logs_warning(single_server_home, ca
     run(single_server_home, address="n1.new:1")
     (warning,) = warnings(caplog, "the cluster configuration has 'n1' at 'n1:1'")
     assert "this server's address is 'n1.new:1'" in warning
+    assert "address is a mistake, restart it with 'n1:1'. If it has moved" in warning
     assert "call add_voter('n1', 'n1.new:1')" in warning
 
 

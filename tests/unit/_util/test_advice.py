@@ -57,7 +57,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
         ),
         (
             server(configuration=Configuration.of_voters({"s1": "old:1"})).problems.describe(),
-            ["its peers are using the wrong address", "`pyraft members add s1 s1`"],
+            ["its peers use another address", "`pyraft members add s1 s1`"],
         ),
         (
             server(configuration=Configuration.of_voters({"s2": "s2:1"})).problems.describe(),
@@ -83,7 +83,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
     ],
 )
 def test_library_calls_are_translated_to_cli_commands(texts, commands):
-    said = " ".join(map(to_cli_advice, texts))
+    said = " ".join(to_cli_advice(text, is_serve=True) for text in texts)
     assert all(command in said for command in commands), said
     assert not any(call in said for call in ("add_", "remove_", "bootstrap", "open()")), said
 
@@ -159,6 +159,23 @@ def test_every_entry_matches_a_real_message(index):
     # Remove what the entries with a higher precedence match.
     earlier = "|".join(pattern for pattern, _ in ADVICE[:index]) or "$^"
     assert any(re.search(ADVICE[index][0], re.sub(earlier, "", text)) for text in real_messages())
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        describe_wait("n4", ["n2"]),
+        *startup_warnings("n1", "a:1", KNOWN, Configuration.of_voters({"n4": "e:1"})),
+        *outgrown_warnings("n1", KNOWN, Configuration.of_voters({"n1": "a:1"})),
+        *server(configuration=Configuration()).problems.describe(),
+    ],
+    ids=lambda text: text[:30],
+)
+def test_a_member_that_may_be_a_program_names_the_argument_too(text):
+    said = to_cli_advice(text)
+
+    assert said.count("--members") == said.count("--members (or bootstrap=)") > 0
+    assert to_cli_advice(said) == said
 
 
 def test_an_id_that_looks_like_a_call_is_not_translated():
