@@ -115,7 +115,8 @@ def test_outgrown_list_is_reported_at_once_and_at_every_start(tmp_path, caplog):
         assert not warnings()
         first.add_voter("n2", other).result(WAIT_TIMEOUT)
         (warning,) = warnings()
-        assert "--join" in to_cli_advice(warning) and "joining=" not in to_cli_advice(warning)
+        advice = to_cli_advice(warning, is_serve=True)
+        assert "--join" in advice and "joining=" not in advice
     for members, count in ({"f": own}, 1), ({"f": own, "n2": other}, 0), (None, 0):
         caplog.clear()
         with plain(tmp_path, "f", own, bootstrap=members):
