@@ -35,6 +35,34 @@ for at, one in enumerate(ours):
 os.execv(sys.argv[3], sys.argv[3:])
 """
 
+_CONTRASTS = r"""(() => {
+    const channels = (colour) => colour.match(/[\d.]+/g).map(Number);
+    const blend = (top, bottom, alpha) => bottom.map((value, at) => alpha * top[at] + (1 - alpha) * value);
+    const linear = (value) => value <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4;
+    const luminance = (colour) =>
+        [0.2126, 0.7152, 0.0722].reduce((sum, weight, at) => sum + weight * linear(colour[at] / 255), 0);
+    function paint(element, colour) {
+        let [red, green, blue, alpha = 1] = channels(colour), pixel = [red, green, blue];
+        for (; element; element = element.parentElement) {
+            const style = getComputedStyle(element), [r, g, b, a = 1] = channels(style.backgroundColor);
+            const total = alpha + a * (1 - alpha);
+            if (total) pixel = blend(pixel, [r, g, b], alpha / total);
+            alpha = total * style.opacity;
+        }
+        return blend(pixel, channels(getComputedStyle(document.body).backgroundColor).slice(0, 3), alpha);
+    }
+    function contrast(element, pseudo) {
+        const colours = [getComputedStyle(element, pseudo).color, "rgba(0, 0, 0, 0)"];
+        const [text, background] = colours.map((colour) => luminance(paint(element, colour)) + 0.05);
+        return Math.max(text / background, background / text);
+    }
+    const hasText = (node) => node instanceof Text && node.data.trim();
+    return [...document.body.querySelectorAll("*")].filter((item) => item.checkVisibility()).flatMap((item) => [
+        ...[...item.childNodes].filter(hasText).map((node) => [contrast(item), node.data]),
+        ...item.placeholder ? [[contrast(item, "::placeholder"), item.placeholder]] : [],
+    ]);
+})()"""
+
 
 def find_browser():
     """Return the path of a Chromium executable, or None if none is installed."""
@@ -157,6 +185,10 @@ class Browser:
         """Return the text of each visible element that matches a CSS selector."""
         elements = f"[...document.querySelectorAll({json.dumps(selector)})]"
         return self.look(f"{elements}.filter(item => item.checkVisibility()).map(item => item.innerText)")
+
+    def lowest_contrast(self):
+        """Return the lowest contrast ratio of any visible text, as WCAG defines it, and that text."""
+        return min(self.look(_CONTRASTS))
 
     @contextmanager
     def hidden(self):

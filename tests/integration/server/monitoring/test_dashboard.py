@@ -16,7 +16,7 @@ from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
 from pyraft.log import Log
 from pyraft.server import AccessList
-from pyraft.server.gateway.health import assess
+from pyraft.server.gateway.health import assess, assess_shut_down
 from pyraft.store import commands, extensions, read_answer
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
 from tests.support.http_clusters import running, send_http
@@ -301,6 +301,37 @@ def test_health_assessment_describes_the_cluster_state(members, state, words):
     verdict = assess("b", members, [])
     assert verdict.state == state
     assert words in " ".join([verdict.headline, *verdict.wrong])
+
+
+ALONE = member("b", leader=None, last_index=4990)
+
+
+@pytest.mark.parametrize(
+    ("others", "state", "headline"),
+    [
+        ([LEADER, member("c")], "ill", "b has not heard from the leader, a"),
+        ([member("c", leader="new"), member("d", False)], "down", "b has not heard from the leader, new"),
+        ([member("c", None), member("d", None)], "down", "b has not heard from the other members yet"),
+        ([member("c", leader="removed", last_index=4990)], "down", "The leader removed is unreachable"),
+        ([member("a", False), member("c")], "down", "The leader a is unreachable"),
+        ([member("c", leader=None), member("d", None)], "down", "No leader"),
+        ([member("go", None, error="unknown service")], "down", "No leader"),
+        ([member("c", False), member("d", False)], "down", "No quorum"),
+        ([], "down", "No leader"),
+    ],
+)
+def test_member_without_a_leader_says_what_it_has_not_heard(others, state, headline):
+    verdict = assess("b", [ALONE, *others], [], knows_leader=False)
+    assert (verdict.state, verdict.headline.partition(":")[0]) == (state, headline)
+    assert verdict.is_uncertain == ("has not heard" in headline)
+
+
+def test_member_that_has_shut_down_reports_its_failure_first():
+    verdict = assess_shut_down(member("b", removed=None, failure="the disk failed", problems=["it is full"]))
+    assert (verdict.wrong[0], verdict.wrong[-1]) == (
+        "b shut down after a failure: the disk failed",
+        "b: it is full",
+    )
 
 
 def test_slow_member_is_not_also_reported_as_unreachable():

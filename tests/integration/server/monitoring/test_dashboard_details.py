@@ -10,10 +10,10 @@ import pytest
 
 from pyraft import Client, ReloadableConfig
 from pyraft.cli import main
-from pyraft.server import AccessList
+from pyraft.server import AccessList, Server
 from pyraft.server.gateway.overview import LeaderHistory
 from pyraft.store._sessions.internals import StoreInternals
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import agreed_leader, running, send_http
 
 
@@ -135,6 +135,48 @@ def test_names_that_differ_at_the_end_are_shown_whole(server, connect, browser):
         assert not browser.look(f"[...document.querySelectorAll('#rest .data, #rest bdi')].some({is_cut})")
 
 
+def test_the_longest_names_differ_in_every_table(server, connect, browser):
+    client, names = connect(), ["x" * 500 + middle + "x" * 523 for middle in "ab"]
+    holds = [client.lock(name).acquire().result() for name in names]
+    for name in names:
+        client.queue(name.upper()).put(b"").result()
+    browser.set_width(360)
+    browser.open(f"http://{server.clients}/")
+
+    assert [row[0] for row in section(browser, "Locks")[0]] == names
+    assert [row[0] for row in section(browser, "Queues")[0]] == [name.upper() for name in names]
+    assert section(browser, "Sessions")[0][0][2].split() == names
+    assert browser.look("document.documentElement.scrollWidth") <= 360
+    assert len(holds) == 2
+    browser.set_width(1280)
+
+
+def test_a_note_stands_below_its_own_session_and_apart_from_the_next(server, connect, browser):
+    clients, notes = [connect() for _ in range(4)], [b"", b"", b"n" * 300, b""]
+    for count, (client, note) in enumerate(zip(clients, notes, strict=True)):
+        client.lock("report", note=note).acquire()
+        eventually(lambda count=count: waiting(server) == count)
+    first, second, third = (f"session {client._context.session.id}" for client in clients[1:])
+    browser.open(f"http://{server.clients}/")
+
+    assert section(browser, "Locks")[0][0][2].split("\n") == [first, second, "n" * 200 + "…", third]
+    for width in (360, 1280):
+        browser.set_width(width)
+        lines = "#rest section:nth-child(2) td:last-child :is(.muted, .data)"
+        program = (
+            f"[...document.querySelectorAll('{lines}')].map(item => item.getBoundingClientRect().toJSON())"
+        )
+        before, own, note, after = browser.look(program)
+        gap = note["top"] - own["bottom"]
+        assert gap + 4 < min(own["top"] - before["bottom"], after["top"] - note["bottom"])
+
+
+def waiting(server):
+    """Return the number of waiters for the only lock, or None while nobody holds it."""
+    locks = StoreInternals(server._app.gateway.store).copy_locks()
+    return next((lock.waiting for lock in locks.values()), None)
+
+
 def test_long_keys_that_differ_at_the_end_are_shown_whole(server, connect, browser):
     keys = ["tenant/" * 40 + end for end in ("high", "low")]
     connect().write(dict.fromkeys(keys, b"line\n" * 9)).result()
@@ -213,17 +255,48 @@ def test_a_selection_survives_changes_around_it(server, connect, browser):
     assert [row[1] for row in section(browser, "Queues")[0]] == [f"{count} ready" for count in (4, 3, 2, 1)]
 
 
-def test_keys_stay_while_the_member_is_down_but_not_under_another_prefix(server, browser):
-    assert send_http(server, "PUT", "/v1/keys/colour", b"red").status == 204
+def test_keys_stay_and_can_be_searched_while_the_member_is_down(server, browser):
+    with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
+        client.write({"colour": b"red", "size": b"9"}).result()
     browser.open(f"http://{server.clients}/#keys")
-    browser.wait_for_texts("#keys .data", ["colour", "red"])
+    browser.wait_for_texts("#keys .data", ["colour", "red", "size", "9"])
 
     server.stop()
 
     browser.wait_for("connection failed. Retrying. The keys below may be stale.")
-    assert browser.texts("#keys .data") == ["colour", "red"]
-    browser.look("location.hash = 'keys?prefix=other'")
-    browser.wait_for_texts("#keys .data", [])
+    assert browser.texts("#keys .data") == ["colour", "red", "size", "9"]
+    for prefix, texts in ("col", ["colour", "red"]), ("other", []), ("s", ["size", "9"]):
+        browser.look(f"location.hash = 'keys?prefix={prefix}'")
+        browser.wait_for_texts("#keys .data", texts)
+        assert "Only the 2 keys loaded last could be searched" in browser.text()
+    browser.look("location.hash = 'keys'")
+    browser.wait_for_texts("#keys .data", ["colour", "red", "size", "9"])
+    assert "Keys 1 to 2" in browser.text()
+
+
+def test_every_text_has_enough_contrast_also_on_a_stale_page(server, browser):
+    def check_both_views():
+        for view, text in ("overview", "Throughput"), ("keys", "colour"):
+            browser.look(f"location.hash = '{view}'")
+            browser.wait_for(text)
+            for is_dark in (True, False):
+                browser.set_width(1280, is_dark)
+                ratio, faintest = browser.lowest_contrast()
+                assert ratio >= 4.5, (faintest, is_dark)
+
+    sign = "getComputedStyle(document.querySelector('#health span')).color"
+    assert send_http(server, "PUT", "/v1/keys/colour", b"\xff").status == 204
+    browser.open(f"http://{server.clients}/")
+    browser.wait_for("n1 is the leader")
+    check_both_views()
+    green = browser.look(sign)
+
+    server.stop()
+
+    browser.wait_for("No update from n1")
+    browser.wait_for("Failed to read the keys")
+    check_both_views()
+    assert browser.look(sign) != green
 
 
 def test_a_stale_page_of_keys_stays_if_another_page_cannot_be_loaded(server, browser):
@@ -258,17 +331,27 @@ def test_the_title_tells_an_election_from_a_lost_quorum(tmp_path, browser):
         eventually(
             lambda: browser.look("document.title").endswith(("election · pyraft", "no leader · pyraft"))
         )
-        assert browser.look("leaderSeenAt > 0")
-        browser.look(
-            "leaderSeenAt = performance.now() + 3600000"
-        )  # A slow machine may have used up the time.
+        assert browser.look("electionNotBefore > 0")
+        browser.look("electionNotBefore += 3600000")  # A slow machine may have used up the time.
         wait_for_title(browser, "▲ election · pyraft")
         assert browser.texts("#health.ill h1 span") == ["▲"]
-        browser.look("leaderSeenAt = performance.now() - ELECTION_MILLISECONDS")
+        browser.look("electionNotBefore = performance.now() - ELECTION_MILLISECONDS")
         wait_for_title(browser, "■ no leader · pyraft")
         third.stop()
         wait_for_title(browser, "■ no quorum · pyraft")
         assert browser.texts("#health.down h1 span") == ["■"]
+
+        # The quorum returns after a long outage. Record the first update, whatever the speed of the machine.
+        browser.look(
+            """void new MutationObserver(() => {
+                if (document.title.includes("no quorum")) return;
+                window.next ??= [document.title, find("#figures div").className];
+            }).observe(document.querySelector("title"), {childList: true})"""
+        )
+        status = third.raft.status()
+        options = {"address": status.address, "config": config(600), "tls": False}
+        with Server(tmp_path / status.id, id=status.id, clients="127.0.0.1:0", **options):
+            assert eventually(lambda: browser.look("window.next")) == ["▲ election · pyraft", "ill"]
 
 
 def test_tables_show_their_most_important_rows_and_count_the_others(server, connect, browser, monkeypatch):
@@ -307,7 +390,7 @@ def test_names_and_notes_are_escaped_and_clipped(server, connect, browser):
     browser.open(f"http://{server.clients}/")
 
     name, holder, _ = section(browser, "Locks")[0][0]
-    assert name == r"a\u{202e}b\x0a" and holder.startswith(r"a\u{200b}b")
+    assert name == r"a\u{202e}b\x0a" and holder.endswith(r"a\u{200b}b")
     assert section(browser, "Queues")[0][0][0] == r"q\x00"
     assert section(browser, "Sessions")[0][0][2].startswith(name)
     boxes = browser.look(

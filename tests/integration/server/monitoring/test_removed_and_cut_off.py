@@ -1,13 +1,15 @@
 """What the dashboard and the commands say on a member that was removed, or whose network fails."""
 
 import json
+import re
+import threading
 from contextlib import ExitStack
 
 import pytest
 
 from pyraft import Client, ReloadableConfig
 from pyraft.cli.main import main
-from pyraft.messages import AskRequest
+from pyraft.messages import AppendEntriesRequest, AskRequest
 from pyraft.raft import RaftInternals
 from pyraft.server import Server
 from pyraft.transport import InmemNetwork, InmemTransport
@@ -25,7 +27,8 @@ class Members:
         self.network, self._root, self._stack = InmemNetwork(), root, stack
 
     def start(self, id, **options):
-        options |= {"transport": InmemTransport(self.network, id), "config": config(leader_lease_timeout=0.1)}
+        options = {"config": config(leader_lease_timeout=0.1), **options}
+        options["transport"] = InmemTransport(self.network, id)
         server = Server(self._root / id, id=id, clients="127.0.0.1:0", **options)
         self._stack.enter_context(server)
         server._transfer_leadership = lambda: None
@@ -117,6 +120,119 @@ def test_page_of_a_partitioned_member_is_stale_and_then_learns_of_its_removal(me
     assert [server.id for server in cut_off.raft.status().configuration.servers] == ["n1", "n2", "n3"]
     assert [member["id"] for member in status(cut_off)["members"]] == ["n1", "n2", "n4"]
     assert status(cut_off)["headline"] == headline
+
+
+def assert_no_verdict_on_the_others(browser):
+    assert not re.findall("healthy|unreachable|unavailable|restart|[Nn]o quorum|No leader", browser.text())
+    assert browser.texts("#figures dd")[:4] == ["–", "unknown"] * 2
+
+
+@pytest.mark.parametrize("stops_at_once", [False, True])
+def test_page_of_a_removed_leader_says_so_and_judges_no_other_member(members, browser, stops_at_once):
+    """The process stops soon after the removal. An update may fall between the two, or may not."""
+    leader, *others = members.found(4)
+    browser.open(f"http://{leader.clients}/")
+    browser.wait_for("all 4 members are healthy")
+    is_paused, resume = threading.Event(), threading.Event()
+    leader._http.loop.call_soon_threadsafe(lambda: (is_paused.set(), resume.wait(WAIT_TIMEOUT)))
+    assert is_paused.wait(WAIT_TIMEOUT)
+
+    leader.raft.remove_server("n1").result(WAIT_TIMEOUT)
+    assert leader.raft.wait_stopped(WAIT_TIMEOUT)
+    if stops_at_once:
+        leader._app.close()
+    resume.set()
+
+    headline = "n1 was removed from its cluster, and has shut down"
+    browser.wait_for_texts("#health.ill b", [headline])
+    if not stops_at_once:
+        reported = status(leader)
+        assert (reported["headline"], reported["healthy"]) == (headline, False)
+        assert [member["answers"] for member in reported["members"]] == [None] * 3
+    leader.stop()
+    browser.wait_for("No update from n1")
+    assert browser.texts("#health b") == [headline]
+    assert browser.texts("#members td:nth-child(2)") == ["status unknown"] * 3
+    assert browser.look("[...find('#others').children].map(link => link.host)") == [s.clients for s in others]
+    assert_no_verdict_on_the_others(browser)
+
+
+def test_page_of_a_leader_does_not_call_it_unreachable_while_it_removes_itself(members, browser):
+    leader, *_ = members.found(3)
+    members.network.drop(when=lambda message: isinstance(message, AppendEntriesRequest) and message.entries)
+    leader.raft.reload_config(ReloadableConfig(heartbeat_timeout=600, election_timeout=600))
+    leader.raft.remove_server("n1").add_done_callback(lambda future: future.exception())
+    browser.open(f"http://{leader.clients}/")
+    browser.wait_for("The leader n1 is leaving the cluster")
+
+
+def test_page_of_a_member_that_has_shut_down_judges_no_other_member(members, browser):
+    _, stopped, _ = members.found(3)
+    stopped.raft.shutdown().result(WAIT_TIMEOUT)
+    browser.open(f"http://{stopped.clients}/")
+
+    browser.wait_for_texts("#health.down b", ["n2 has shut down"])
+    assert browser.look("document.title") == "■ n2 has shut down · pyraft"
+    assert_no_verdict_on_the_others(browser)
+
+
+@pytest.mark.parametrize("has_noticed", [False, True])
+def test_page_of_a_removed_member_claims_no_health_after_a_start(members, browser, has_noticed):
+    leader, _, _, removed = members.found(4)
+    assert send_http(leader, "PUT", "/v1/keys/colour", b"red").status == 204
+    if not has_noticed:
+        removed.stop()
+    leader.raft.remove_server("n4").result(WAIT_TIMEOUT)
+    if has_noticed:
+        eventually(RaftInternals(removed.raft).find_removal)
+        removed.stop()
+    stop_replicating_to_removed(leader)
+    removed = members.start("n4", config=config(600, leader_lease_timeout=0.1))  # It asks no peer for now.
+    browser.open(f"http://{removed.clients}/")
+
+    headline = "n4 has not heard from the leader, n2"
+    browser.wait_for_texts("#health.ill b", [headline])
+    assert browser.look("document.title") == "▲ n4 has no contact · pyraft"
+    assert_no_verdict_on_the_others(browser)
+    assert headline in pyraft("status", servers=[removed])
+
+    time_out(removed)
+    browser.wait_for("n4 was removed from its cluster. n2 is the leader, and all 3 members are healthy")
+    browser.look("location.hash = 'keys'")
+    browser.wait_for("They lack every change since before it started")
+
+
+def test_page_of_a_restarted_member_says_whom_it_has_not_heard_from(members, browser):
+    _, _, restarted = members.found(3)
+    restarted.stop()
+    members.network.partition("n3")
+    restarted = members.start("n3", config=config(600))
+    browser.open(f"http://{restarted.clients}/")
+
+    browser.wait_for_texts("#health.ill b", ["n3 has not heard from the other members yet"])
+    assert_no_verdict_on_the_others(browser)
+
+
+def test_keys_of_a_removed_member_come_without_a_wait_and_with_their_age(members, browser):
+    leader, _, removed = members.found(3)
+    assert send_http(leader, "PUT", "/v1/keys/colour", b"red").status == 204
+    leader.raft.remove_server("n3").result(WAIT_TIMEOUT)
+    eventually(RaftInternals(removed.raft).find_removal)
+    stop_replicating_to_removed(leader)
+    browser.open(f"http://{removed.clients}/")
+    browser.wait_for("n2 is the leader")
+
+    browser.click("a[href='#keys']")
+
+    browser.wait_for_texts("#keys .data", ["colour", "red"])
+    (notice,) = browser.texts("#notice")
+    assert re.match(
+        r"n3 was removed, so these keys are not the cluster's. They lack every change since \d", notice
+    )
+    requests = browser.look("performance.getEntriesByType('resource').map(item => item.name)")
+    assert {"max_age=inf" in url for url in requests if "/v1/keys" in url} == {True}
+    removed.stop()
+    browser.wait_for("connection failed. Retrying. n3 was removed")
 
 
 def test_commands_on_a_removed_member_say_so_at_once(members, tmp_path, capsys):
