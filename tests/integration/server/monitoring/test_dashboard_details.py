@@ -153,9 +153,11 @@ def test_the_longest_names_differ_in_every_table(server, connect, browser):
 
 def test_a_note_stands_below_its_own_session_and_apart_from_the_next(server, connect, browser):
     clients, notes = [connect() for _ in range(4)], [b"", b"", b"n" * 300, b""]
-    for count, (client, note) in enumerate(zip(clients, notes, strict=True)):
-        client.lock("report", note=note).acquire()
-        eventually(lambda count=count: waiting(server) == count)
+    requests = []
+    for client, note in zip(clients, notes, strict=True):
+        requests.append(client.lock("report", note=note).acquire())
+        requests[0].result()
+        eventually(lambda: server._app.gateway.store.waiting("report") == len(requests) - 1)
     first, second, third = (f"session {client._context.session.id}" for client in clients[1:])
     browser.open(f"http://{server.clients}/")
 
@@ -169,12 +171,8 @@ def test_a_note_stands_below_its_own_session_and_apart_from_the_next(server, con
         before, own, note, after = browser.look(program)
         gap = note["top"] - own["bottom"]
         assert gap + 4 < min(own["top"] - before["bottom"], after["top"] - note["bottom"])
-
-
-def waiting(server):
-    """Return the number of waiters for the only lock, or None while nobody holds it."""
-    locks = StoreInternals(server._app.gateway.store).copy_locks()
-    return next((lock.waiting for lock in locks.values()), None)
+    for request in requests:
+        request.result().release().result()
 
 
 def test_long_keys_that_differ_at_the_end_are_shown_whole(server, connect, browser):
@@ -345,13 +343,13 @@ def test_the_title_tells_an_election_from_a_lost_quorum(tmp_path, browser):
         browser.look(
             """void new MutationObserver(() => {
                 if (document.title.includes("no quorum")) return;
-                window.next ??= [document.title, find("#figures div").className];
+                window.afterOutage ??= [document.title, find("#figures div").className];
             }).observe(document.querySelector("title"), {childList: true})"""
         )
         status = third.raft.status()
         options = {"address": status.address, "config": config(600), "tls": False}
         with Server(tmp_path / status.id, id=status.id, clients="127.0.0.1:0", **options):
-            assert eventually(lambda: browser.look("window.next")) == ["▲ election · pyraft", "ill"]
+            assert eventually(lambda: browser.look("window.afterOutage")) == ["▲ election · pyraft", "ill"]
 
 
 def test_tables_show_their_most_important_rows_and_count_the_others(server, connect, browser, monkeypatch):

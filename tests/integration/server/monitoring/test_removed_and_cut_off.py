@@ -157,6 +157,7 @@ def test_page_of_a_removed_leader_says_so_and_judges_no_other_member(members, br
     assert_no_verdict_on_the_others(browser)
 
 
+@pytest.mark.nightly
 def test_page_of_a_leader_does_not_call_it_unreachable_while_it_removes_itself(members, browser):
     leader, *_ = members.found(3)
     members.network.drop(when=lambda message: isinstance(message, AppendEntriesRequest) and message.entries)
@@ -166,6 +167,7 @@ def test_page_of_a_leader_does_not_call_it_unreachable_while_it_removes_itself(m
     browser.wait_for("The leader n1 is leaving the cluster")
 
 
+@pytest.mark.nightly
 def test_page_of_a_member_that_has_shut_down_judges_no_other_member(members, browser):
     _, stopped, _ = members.found(3)
     stopped.raft.shutdown().result(WAIT_TIMEOUT)
@@ -176,7 +178,7 @@ def test_page_of_a_member_that_has_shut_down_judges_no_other_member(members, bro
     assert_no_verdict_on_the_others(browser)
 
 
-@pytest.mark.parametrize("has_noticed", [False, True])
+@pytest.mark.parametrize("has_noticed", [False, pytest.param(True, marks=pytest.mark.nightly)])
 def test_page_of_a_removed_member_claims_no_health_after_a_start(members, browser, has_noticed):
     leader, _, _, removed = members.found(4)
     assert send_http(leader, "PUT", "/v1/keys/colour", b"red").status == 204
@@ -194,12 +196,13 @@ def test_page_of_a_removed_member_claims_no_health_after_a_start(members, browse
     browser.wait_for_texts("#health.ill b", [headline])
     assert browser.look("document.title") == "▲ n4 has no contact · pyraft"
     assert_no_verdict_on_the_others(browser)
+    assert browser.text().count("follower, no contact") == (not has_noticed)
     assert headline in pyraft("status", servers=[removed])
 
     time_out(removed)
     browser.wait_for("n4 was removed from its cluster. n2 is the leader, and all 3 members are healthy")
     browser.look("location.hash = 'keys'")
-    browser.wait_for("They lack every change since before it started")
+    browser.wait_for("It has received no change since before it started")
 
 
 def test_page_of_a_restarted_member_says_whom_it_has_not_heard_from(members, browser):
@@ -227,7 +230,7 @@ def test_keys_of_a_removed_member_come_without_a_wait_and_with_their_age(members
     browser.wait_for_texts("#keys .data", ["colour", "red"])
     (notice,) = browser.texts("#notice")
     assert re.match(
-        r"n3 was removed, so these keys are not the cluster's. They lack every change since \d", notice
+        r"n3 was removed, so these keys are an old copy. It has received no change since \d", notice
     )
     requests = browser.look("performance.getEntriesByType('resource').map(item => item.name)")
     assert {"max_age=inf" in url for url in requests if "/v1/keys" in url} == {True}
