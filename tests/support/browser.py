@@ -57,7 +57,8 @@ _CONTRASTS = r"""(() => {
         return Math.max(text / background, background / text);
     }
     const hasText = (node) => node instanceof Text && node.data.trim();
-    return [...document.body.querySelectorAll("*")].filter((item) => item.checkVisibility()).flatMap((item) => [
+    const visible = [...document.body.querySelectorAll("*")].filter((item) => item.checkVisibility());
+    return visible.flatMap((item) => [
         ...[...item.childNodes].filter(hasText).map((node) => [contrast(item), node.data]),
         ...item.placeholder ? [[contrast(item, "::placeholder"), item.placeholder]] : [],
     ]);
