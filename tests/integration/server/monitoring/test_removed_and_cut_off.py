@@ -179,7 +179,8 @@ def test_page_of_a_member_that_has_shut_down_judges_no_other_member(members, bro
 
 
 @pytest.mark.parametrize("has_noticed", [False, pytest.param(True, marks=pytest.mark.nightly)])
-def test_page_of_a_removed_member_claims_no_health_after_a_start(members, browser, has_noticed):
+def test_page_of_a_removed_member_claims_no_health_after_a_start(members, browser, monkeypatch, has_noticed):
+    monkeypatch.setattr("pyraft.core.roles.probes._PROBE_INTERVAL", 0.1)
     leader, _, _, removed = members.found(4)
     assert send_http(leader, "PUT", "/v1/keys/colour", b"red").status == 204
     if not has_noticed:
