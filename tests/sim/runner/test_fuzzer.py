@@ -3,12 +3,14 @@
 import json
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 from pyraft.testing import SimCluster
 from tests.fuzz.checkers.messages import MessageChecker
 from tests.fuzz.checkers.timing import TimingChecker
+from tests.fuzz.purges import Purges
 from tests.fuzz.scenarios import draw_scenario
 from tests.support.project import PROJECT, run_python
 
@@ -46,7 +48,9 @@ def test_application_gets_long_seeds_of_two_workloads_and_a_shorter_check():
     assert "leader elected" in coverage and "leader lost for good" not in coverage
     assert workload == "unknown workload 'service'; the workloads are core, on-disk"
     assert "Draw the scenario again" in thresholds
-    assert scenario == draw_scenario(1, long=1).to_json()
+    own = draw_scenario(1, long=1)  # Only the project's scenarios have purges.
+    faults = tuple(fault for fault in own.faults if fault.kind != Purges.name)
+    assert scenario == replace(own, faults=faults).to_json()
 
 
 @pytest.mark.nightly
