@@ -7,15 +7,13 @@ from hashlib import sha256
 from pathlib import Path
 
 from ..gateway.gateway import Gateway
-from ..gateway.overview import MAX_VIEWERS
 from .messages import HttpError, Request, Response
 
 
 async def serve_overview(gateway: Gateway, request: Request, name: str) -> Response:
     """Stream the cluster overview as server-sent events until the client disconnects."""
-    if not gateway.overview.accepts_viewers:
-        text = f"this member already has {MAX_VIEWERS} dashboard viewers; use another member"
-        raise HttpError(503, text, {"retry-after": "5"})
+    if reason := gateway.overview.refusal:
+        raise HttpError(503, f"this member {reason}; use another member", {"retry-after": "5"})
     headers = {"content-type": "text/event-stream; charset=utf-8", "x-accel-buffering": "no"}
     return Response(200, b"", headers, gateway.overview.events())
 

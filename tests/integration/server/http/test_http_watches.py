@@ -279,6 +279,18 @@ def test_a_watch_during_a_shutdown_is_told_so(server, monkeypatch):
     assert response.json["error"] == "this member is shutting down; use another member"
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [("_is_closed", True, "is shutting down"), ("_viewers", 200, "already has 200 dashboard viewers")],
+)
+def test_a_refused_viewer_of_the_dashboard_is_told_why(server, monkeypatch, name, value, reason):
+    monkeypatch.setattr(server._app.gateway.overview, name, value)
+
+    response = send_http(server, "GET", "/v1/overview")
+
+    assert (response.status, response.json["error"]) == (503, f"this member {reason}; use another member")
+
+
 def test_excess_watches_and_connections_are_rejected_with_503(server, monkeypatch):
     monkeypatch.setattr(watching, "MAX_WATCHES", 30)
     monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 60)
