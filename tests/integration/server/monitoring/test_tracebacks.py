@@ -116,6 +116,13 @@ def test_rejections_of_the_store_are_left_out(tmp_path, logged, fsm):
         assert (server.raft.metrics()["apply_errors_total"], logged()) == (0, [])
 
 
+def test_a_call_that_the_leader_has_emptied_is_left_out(logged):
+    sessions = Sessions(Typed())
+    for data, count in (b"", 0), (b"not a call", 1):
+        assert b"BadCommand" in sessions.apply(Log(7, 1, data=data, extensions=extensions.do(0, 0, 0)))
+        assert len(logged()) == count
+
+
 def test_a_query_that_exits_is_logged(tmp_path, logged, monkeypatch):
     monkeypatch.setitem(globals(), "faulty_view", lambda: throw(SystemExit()))
     with running(tmp_path, 1, fsm=Plain()) as (server,):
