@@ -72,7 +72,7 @@ def test_the_loss_cancels_the_block_and_the_loop_goes_on(cluster):
 
 def test_the_manuals_thread_recipe_survives_errors_follows_the_leader_and_ends_at_shutdown():
     [recipe] = [ast.parse(block.code) for block in BLOCKS if "def run_on_leader" in block.code]
-    recipe.body.pop()  # The last statement needs the page's simulated cluster.
+    del recipe.body[-2:]  # These statements need the page's simulated cluster.
     exec(compile(recipe, "recipe", "exec"), names := {})
     first_states = {}
 
