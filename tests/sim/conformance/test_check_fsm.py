@@ -674,8 +674,8 @@ def test_values_are_described_by_their_contents():
 
     itself = []
     itself.append(itself)
-    assert describe(Plain({"b", "a"})) == "Plaindict('value': set('a', 'b'))"
-    assert describe(Slots()) == "Slotsdict('b': 2)"
+    assert describe(Plain({"b", "a"})) == "Plain('value': set('a', 'b'))"
+    assert describe(Slots()) == "Slots('b': 2)"
     assert describe({"b": 1, "a": [1.5, None]}) == describe({"a": [1.5, None], "b": 1})
     assert describe([1, 2]) != describe([2, 1]) != describe((2, 1))
     assert describe(KeyError("x")) == "KeyError('x')"
